@@ -119,7 +119,7 @@ pub(crate) async fn run(
     // The control socket comes last, so that nothing misses a reload.
     let (daemon, transport) = build(&context, certificates, &mut tasks).await;
     start_forwarding(&daemon, transport, &mut tasks);
-    reconcile::start(&daemon, &mut tasks);
+    let service_reporter = reconcile::start(&daemon, &mut tasks);
     serve_status(&context, &daemon, process, &mut tasks);
     tasks.spawn(async {
         sleep(INHERITANCE_TIMEOUT).await;
@@ -130,7 +130,7 @@ pub(crate) async fn run(
 
     info!("the daemon is shutting down");
     fd_store::freeze();
-    daemon.catalog.drain().await;
+    tokio::join!(daemon.catalog.drain(), service_reporter.stop());
     drop(close_sockets);
     daemon.services.stop();
     if let Some(interceptor) = &daemon.interceptor {

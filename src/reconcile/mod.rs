@@ -23,11 +23,12 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
+pub(crate) use self::service_health::ServiceReporter;
 use crate::locals;
 use crate::subsystems::Subsystems;
 
-/// Spawns all reconciliation tasks.
-pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
+/// Spawns all reconciliation tasks. Returns the one that has work to do at shutdown.
+pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) -> ServiceReporter {
     membership::start(daemon, tasks);
     addresses::start(daemon, tasks);
     policy::start(daemon, tasks);
@@ -69,7 +70,6 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
     tasks.spawn(image_labels::read_early(Arc::clone(daemon)));
     tasks.spawn(daemon.workloads.clone().store_images());
     tasks.spawn(catalog::publish(Arc::clone(daemon)));
-    tasks.spawn(service_health::run(Arc::clone(daemon)));
     tasks.spawn(host_faults::watch(
         daemon.engine.clone(),
         daemon.docker.clone(),
@@ -77,4 +77,5 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
         daemon.warnings.clone(),
     ));
     tasks.spawn(diagnostics::run(Arc::clone(daemon)));
+    ServiceReporter::start(daemon, tasks)
 }

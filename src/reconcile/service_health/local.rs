@@ -98,7 +98,7 @@ impl<'a> LocalServices<'a> {
 
     /// Examines the containers if their state may have changed. Returns whether it did.
     pub(super) async fn update(&mut self) -> Result<bool, EngineError> {
-        if !self.docker.containers.borrow().is_known() || self.docker.networks.borrow().is_none() {
+        if !self.is_known() {
             return Ok(false);
         }
 
@@ -122,23 +122,54 @@ impl<'a> LocalServices<'a> {
             return Ok(false);
         }
 
-        self.running = self.docker.containers.borrow().clone();
         let is_connected = *self.docker.is_connected.borrow();
-        let mut replicas = if !is_connected || self.daemon.engine.is_stopped().await {
-            // The other hosts then keep what the previous daemon has reported.
-            if self.replicas.is_none() {
-                return Ok(false);
-            }
+        if !is_connected || self.daemon.engine.is_stopped().await {
             self.listed_at = None;
-            self.without_engine()
-        } else {
-            self.listeners.expire(now);
-            self.examine(is_list_due).await?
-        };
+            return self.update_from_mirror().await;
+        }
 
-        self.keep_lasting_faults(&mut replicas, now);
-        self.replicas = Some(replicas);
+        self.running = self.docker.containers.borrow().clone();
+        self.listeners.expire(now);
+        let replicas = self.examine(is_list_due).await?;
+        self.set_replicas(replicas, now);
         Ok(true)
+    }
+
+    /// Like [`update`](Self::update), for when the Engine or the daemon is stopping. It lists no
+    /// containers, and does not wait for new ones to settle.
+    pub(super) async fn update_from_mirror(&mut self) -> Result<bool, EngineError> {
+        // Only a listing could confirm the faults of the previous daemon, which the other hosts keep.
+        if !self.is_known() || (self.replicas.is_none() && !self.reported.content().is_empty()) {
+            return Ok(false);
+        }
+
+        // The containers that the Engine stops as it shuts down should still run.
+        let current = self.docker.containers.borrow().clone();
+        let before_shutdown = self.docker.before_shutdown.borrow().clone();
+        self.running = before_shutdown.unwrap_or_else(|| current.clone());
+        self.connected.extend(self.find_connected());
+
+        let mut replicas = Vec::new();
+        for id in self.connected.clone() {
+            let Some(mut replica) = self.replica(&id).await? else {
+                continue;
+            };
+            if replica.fault.is_none() && current.get(&id).is_none() {
+                replica.is_ready = false;
+                if !replica.container.is_task() {
+                    let name = &replica.container.name;
+                    replica.fault = Some(Fault::new(FaultKind::DockerStopped, name, ""));
+                }
+            }
+            replicas.push(replica);
+        }
+
+        self.set_replicas(replicas, Instant::now());
+        Ok(true)
+    }
+
+    fn is_known(&self) -> bool {
+        self.docker.containers.borrow().is_known() && self.docker.networks.borrow().is_some()
     }
 
     /// Reads the restarts, and returns whether anything has changed recently.
@@ -158,21 +189,6 @@ impl<'a> LocalServices<'a> {
         }
         self.restarted = restarted;
         now < self.changed_at + ACTIVE_TIME
-    }
-
-    /// Returns the previous replicas. Those that the Engine stops as it shuts down should still run.
-    fn without_engine(&self) -> Vec<Replica> {
-        let mut replicas = self.replicas.clone().unwrap_or_default();
-        for replica in &mut replicas {
-            let container = &replica.container;
-            if replica.fault.is_none() && self.running.get(&container.id).is_none() {
-                replica.is_ready = false;
-                if !container.is_task() {
-                    replica.fault = Some(Fault::new(FaultKind::DockerStopped, &container.name, ""));
-                }
-            }
-        }
-        replicas
     }
 
     async fn examine(&mut self, is_list_due: bool) -> Result<Vec<Replica>, EngineError> {
@@ -356,14 +372,14 @@ impl<'a> LocalServices<'a> {
         networks
     }
 
-    /// Removes the faults that are within their grace period, and stores the others.
-    fn keep_lasting_faults(&mut self, replicas: &mut [Replica], now: Instant) {
+    /// Sets the replicas, without the faults that are within their grace period, and stores the others.
+    fn set_replicas(&mut self, mut replicas: Vec<Replica>, now: Instant) {
         let mut suspects = Vec::new();
         let mut reported = BTreeMap::new();
         self.has_unreported_fault = false;
         for Replica {
             container, fault, ..
-        } in replicas
+        } in &mut replicas
         {
             let Some(kind) = fault.as_ref().map(|fault| fault.kind) else {
                 continue;
@@ -389,6 +405,7 @@ impl<'a> LocalServices<'a> {
 
         self.suspects.record_check(suspects, now);
         self.reported.update(reported);
+        self.replicas = Some(replicas);
     }
 }
 

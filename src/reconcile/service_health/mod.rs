@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tracing::debug;
 use weave_common::tick;
 
@@ -31,23 +33,59 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// previous daemon for 20 seconds, so that a restart does not interrupt the report of an outage.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Publishes this host's view of the services until shutdown.
-pub(super) async fn run(daemon: Arc<Subsystems>) {
-    let plugin = PluginName::of(&daemon).get().await;
+/// How long the last round may delay a shutdown. It waits only if the labels of an image are unknown.
+const LAST_ROUND_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A handle to the task that publishes this host's view of the services.
+pub(crate) struct ServiceReporter {
+    stop: watch::Sender<()>,
+}
+
+impl ServiceReporter {
+    pub(super) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) -> Self {
+        let (stop, stopped) = watch::channel(());
+        tasks.spawn(run(Arc::clone(daemon), stopped));
+        Self { stop }
+    }
+
+    /// Publishes the changes since the latest round, and ends the task. The other hosts judge by the
+    /// result whether the absence of this one is an outage.
+    pub(crate) async fn stop(self) {
+        self.stop.send_replace(());
+        if timeout(LAST_ROUND_TIMEOUT, self.stop.closed())
+            .await
+            .is_err()
+        {
+            debug!("the last check of the local services has timed out");
+        }
+    }
+}
+
+async fn run(daemon: Arc<Subsystems>, mut stopped: watch::Receiver<()>) {
+    let name = PluginName::of(&daemon);
+    let plugin = tokio::select! {
+        plugin = name.get() => plugin,
+        _ = stopped.changed() => return,
+    };
+
+    let mut local = LocalServices::new(&daemon, plugin.as_deref());
     let (sender, swarm_services) = watch::channel(None);
-    tokio::join!(
-        swarm::watch(&daemon, plugin.as_deref(), INTERVAL, sender),
-        publish(&daemon, plugin.as_deref(), swarm_services),
-    );
+    tokio::select! {
+        () = swarm::watch(&daemon, plugin.as_deref(), INTERVAL, sender) => {}
+        () = publish(&daemon, &mut local, swarm_services.clone()) => {}
+        _ = stopped.changed() => {}
+    }
+
+    let swarm = swarm_services.borrow().clone();
+    publish_last(&daemon, local, swarm).await;
 }
 
 async fn publish(
     daemon: &Subsystems,
-    plugin: Option<&str>,
+    local: &mut LocalServices<'_>,
     mut swarm: watch::Receiver<Option<SwarmServices>>,
 ) {
     let deadline = Instant::now() + STARTUP_TIMEOUT;
-    let mut local = LocalServices::new(daemon, plugin);
     let mut is_outdated = false;
 
     loop {
@@ -68,5 +106,24 @@ async fn publish(
             daemon.health.set_services(&services);
             is_outdated = false;
         }
+    }
+}
+
+async fn publish_last(
+    daemon: &Subsystems,
+    mut local: LocalServices<'_>,
+    swarm: Option<SwarmServices>,
+) {
+    if let Err(error) = local.update_from_mirror().await {
+        debug!(%error, "failed to check the local services");
+    }
+
+    // A daemon that has just started may not have looked at the swarm's services yet.
+    let has_none = matches!(daemon.docker.service_list.borrow().as_deref(), Some([]));
+    if (swarm.is_some() || has_none)
+        && let Some(replicas) = local.replicas()
+    {
+        let services = placement::services(replicas, swarm.unwrap_or_default());
+        daemon.health.set_services(&services);
     }
 }

@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until};
 use weave_common::labels::MAX_LABEL_BYTES;
 
-use super::{Engine, EngineError, Event, JSON, ShutdownState, escape, malformed};
+use super::{Engine, EngineError, Event, JSON, SHUTDOWN_TIMEOUT, ShutdownState, escape, malformed};
 use crate::abridge::Abridger;
 
 /// Maximum size of an abridged event in bytes. An event includes all labels of its container.
@@ -37,6 +37,8 @@ pub(crate) struct Events {
     /// The Engine's start time.
     started: Option<SystemTime>,
     idle: Option<IdleConnection>,
+    /// When the Engine closed `idle`.
+    idle_closed_at: Option<Instant>,
     shutdown: ShutdownState,
 }
 
@@ -55,21 +57,16 @@ impl Engine {
         let response = self.open(Method::GET, &path, JSON, Bytes::new());
         let response = self.run_with_timeout(&path, response).await?;
 
-        // The Engine has responded, so any earlier shutdown is over. The next one is tracked only if
-        // there is a PID file to tell this Engine from its successor.
+        // The Engine has responded, so any earlier shutdown is over.
         *self.shutdown.lock().await = None;
-        let started = self.started();
-        let idle = match started {
-            Some(_) => IdleConnection::open(&self.socket).await.ok(),
-            None => None,
-        };
 
         Ok(Events {
             body: response.into_body(),
             unread: Bytes::new(),
             line: Abridger::default(),
-            started,
-            idle,
+            started: self.started(),
+            idle: IdleConnection::open(&self.socket).await.ok(),
+            idle_closed_at: None,
             shutdown: Arc::clone(&self.shutdown),
         })
     }
@@ -93,6 +90,7 @@ impl Engine {
                 line: Abridger::default(),
                 started: None,
                 idle: None,
+                idle_closed_at: None,
                 // The end of this stream is not a shutdown.
                 shutdown: ShutdownState::default(),
             };
@@ -128,14 +126,16 @@ impl Events {
             }
 
             let frame = tokio::select! {
-                frame = self.body.frame() => frame,
-                // The Engine keeps sending events while it shuts down.
+                // The Engine keeps sending events while it shuts down, and those must come second.
+                biased;
                 () = closed(&mut self.idle) => {
                     tracing::debug!("Docker has begun to shut down");
                     self.record_shutdown().await;
                     self.idle = None;
+                    self.idle_closed_at = Some(Instant::now());
                     continue;
                 }
+                frame = self.body.frame() => frame,
             };
 
             match frame {
@@ -150,6 +150,12 @@ impl Events {
                 }
             }
         }
+    }
+
+    /// Returns whether the Engine had begun to shut down before the latest event arrived.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.idle_closed_at
+            .is_some_and(|at| at.elapsed() < SHUTDOWN_TIMEOUT)
     }
 
     /// Parses the next complete event that has been received. Each event is one line of JSON.
@@ -178,6 +184,7 @@ impl Events {
         Ok(None)
     }
 
+    /// Stops further requests, provided that a PID file tells this Engine from its successor.
     async fn record_shutdown(&self) {
         *self.shutdown.lock().await = self.started.map(|started| (started, Instant::now()));
     }

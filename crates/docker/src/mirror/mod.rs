@@ -100,6 +100,8 @@ pub type Gwbridge = BTreeMap<String, Vec<IpAddr>>;
 pub struct Mirror {
     /// The running containers on this host.
     pub containers: watch::Receiver<Containers>,
+    /// Those that were running when the Engine began to shut down; `None` until it stops one.
+    pub before_shutdown: watch::Receiver<Option<Containers>>,
     /// The containers that their restart policy has restarted, including those that are waiting.
     pub restarts: watch::Receiver<Restarts>,
     /// The networks; `None` until the first response.
@@ -138,6 +140,7 @@ impl Mirror {
             stops: Saved::load(&STOPS, store),
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
+            before_shutdown: watch::Sender::default(),
             restarts: watch::Sender::new(Restarts::resume(crashes.content().clone())),
             crashes,
             networks: watch::Sender::default(),
@@ -152,6 +155,7 @@ impl Mirror {
 
         let mirror = Self {
             containers: synchroniser.containers.subscribe(),
+            before_shutdown: synchroniser.before_shutdown.subscribe(),
             restarts: synchroniser.restarts.subscribe(),
             networks: synchroniser.networks.subscribe(),
             network_removals: synchroniser.network_removals.subscribe(),
@@ -231,6 +235,7 @@ struct Synchroniser {
     stops: Saved<Stops>,
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
+    before_shutdown: watch::Sender<Option<Containers>>,
     restarts: watch::Sender<Restarts>,
     crashes: Saved<Crashes>,
     networks: watch::Sender<Option<Vec<Network>>>,
@@ -260,6 +265,7 @@ impl Synchroniser {
         // Subscribe before listing, so that no change falls between the two.
         let actions = [&CONTAINER_UPDATES[..], &OTHER_ACTIONS].concat();
         let mut events = self.engine.events(&EVENT_TYPES, &actions).await?;
+        self.set_shutting_down(false);
         self.is_connected.send_replace(true);
         self.read_stop_timeout();
         if !self.containers.borrow().is_known() {
@@ -282,7 +288,10 @@ impl Synchroniser {
                 .min();
             tokio::select! {
                 event = events.next() => match event? {
-                    Some(event) => self.handle_event(&event, Instant::now()),
+                    Some(event) => {
+                        self.set_shutting_down(events.is_shutting_down());
+                        self.handle_event(&event, Instant::now());
+                    }
                     None => return Ok(()),
                 },
                 Some(completed) = self.responses.join_next() => if let Ok((query, response)) = completed {
@@ -291,6 +300,14 @@ impl Synchroniser {
                 _ = low_priority_changes.changed() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
+        }
+    }
+
+    /// Keeps a copy of the containers from the start of a shutdown until its end.
+    fn set_shutting_down(&self, is_shutting_down: bool) {
+        if is_shutting_down != self.before_shutdown.borrow().is_some() {
+            let copy = is_shutting_down.then(|| self.containers.borrow().clone());
+            self.before_shutdown.send_replace(copy);
         }
     }
 
