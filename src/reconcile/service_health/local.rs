@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::broadcast::error::TryRecvError;
+use tokio::sync::{broadcast, watch};
 use tracing::debug;
 use weave_attach::AttachedEndpoints;
 use weave_common::labels::ContainerLabels;
@@ -50,6 +51,7 @@ pub(super) struct LocalServices<'a> {
     plugin: Option<&'a str>,
     docker: Mirror,
     attached: watch::Receiver<AttachedEndpoints>,
+    removals: broadcast::Receiver<String>,
     changed_at: Instant,
     /// When the stopped containers were last listed. `None` makes that due.
     listed_at: Option<Instant>,
@@ -57,6 +59,8 @@ pub(super) struct LocalServices<'a> {
     running: Containers,
     restarted: BTreeMap<String, Restarted>,
     stopped: Stopped,
+    /// The IDs of the containers that own the `attached` endpoints.
+    attached_ids: BTreeSet<String>,
     /// The IDs of the containers on our networks. A stopped one stays, because Docker knows nothing
     /// of `weave attach`, and removes a swarm network with its last endpoint.
     connected: BTreeSet<String>,
@@ -77,11 +81,13 @@ impl<'a> LocalServices<'a> {
             plugin,
             docker: daemon.docker.clone(),
             attached: daemon.attachments.endpoints(),
+            removals: daemon.docker.removals(),
             changed_at: Instant::now(),
             listed_at: None,
             running: Containers::default(),
             restarted: BTreeMap::new(),
             stopped: Stopped::default(),
+            attached_ids: BTreeSet::new(),
             connected: reported.content().keys().cloned().collect(),
             listeners: Listeners::default(),
             suspects: Suspects::new(GRACE),
@@ -143,14 +149,18 @@ impl<'a> LocalServices<'a> {
             return Ok(false);
         }
 
+        let now = Instant::now();
+        self.poll_activity(now);
+
         // The containers that the Engine stops as it shuts down should still run.
         let current = self.docker.containers.borrow().clone();
         let before_shutdown = self.docker.before_shutdown.borrow().clone();
         self.running = before_shutdown.unwrap_or_else(|| current.clone());
-        self.connected.extend(self.find_connected());
+        let connected = self.find_connected();
+        self.connected.extend(connected.clone());
 
         let mut replicas = Vec::new();
-        for id in self.connected.clone() {
+        for id in connected {
             let Some(mut replica) = self.replica(&id).await? else {
                 continue;
             };
@@ -164,7 +174,7 @@ impl<'a> LocalServices<'a> {
             replicas.push(replica);
         }
 
-        self.set_replicas(replicas, Instant::now());
+        self.set_replicas(replicas, now);
         Ok(true)
     }
 
@@ -172,11 +182,27 @@ impl<'a> LocalServices<'a> {
         self.docker.containers.borrow().is_known() && self.docker.networks.borrow().is_some()
     }
 
-    /// Reads the restarts, and returns whether anything has changed recently.
+    /// Reads the restarts, removals and attachments. Returns whether anything has changed recently.
     fn poll_activity(&mut self, now: Instant) -> bool {
-        let restarted = self.docker.restarts.borrow().all(Timestamp::now());
+        loop {
+            match self.removals.try_recv() {
+                Ok(id) => _ = self.stopped.failed.remove(&id),
+                // The next listing makes up for the missed ones.
+                Err(TryRecvError::Lagged(_)) => {}
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
+
+        // An attachment ends with its container, even if only a shutdown has stopped that.
+        if self.docker.before_shutdown.borrow().is_none() {
+            self.attached_ids.clear();
+        }
+        for endpoint in self.attached.borrow().values() {
+            self.attached_ids.insert(endpoint.owner().to_owned());
+        }
 
         // If Docker has given up, the report must not lapse until the next listing.
+        let restarted = self.docker.restarts.borrow().all(Timestamp::now());
         if self.restarted.keys().any(|id| !restarted.contains_key(id)) {
             self.listed_at = None;
         }
@@ -224,16 +250,12 @@ impl<'a> LocalServices<'a> {
                 networks.extend([network.id.clone(), network.name.clone()]);
             }
         }
-        let mut attached = BTreeSet::new();
-        for endpoint in self.attached.borrow().values() {
-            attached.insert(endpoint.owner().to_owned());
-        }
 
         let mut connected = BTreeSet::new();
         for container in self.all() {
             let owner = self.network_owner(container).unwrap_or(container);
             let mut attachments = owner.attachments.iter();
-            let mut is_connected = attached.contains(&owner.id)
+            let mut is_connected = self.attached_ids.contains(&owner.id)
                 || attachments.any(|one| networks.contains(&one.network_id));
 
             // A container that has never started refers to its network by name.

@@ -64,8 +64,8 @@ const OTHER_ACTIONS: [&str; 6] = [
     "reload",
 ];
 
-/// The number of created containers that a subscriber may lag behind.
-const CREATION_BACKLOG: usize = 256;
+/// The number of created or removed containers that a subscriber may lag behind.
+const BACKLOG: usize = 256;
 
 /// The crashes so far, which Docker could not tell the next daemon.
 static CRASHES: Document<Crashes, Discard> = Document::new("crashes");
@@ -123,6 +123,7 @@ pub struct Mirror {
     pub gwbridge: watch::Receiver<Gwbridge>,
     low_priority: watch::Sender<BTreeSet<Query>>,
     creations: broadcast::Sender<String>,
+    removals: broadcast::Sender<String>,
 }
 
 impl Mirror {
@@ -134,7 +135,8 @@ impl Mirror {
             engine,
             paths,
             default_stop_timeout: None,
-            creations: broadcast::Sender::new(CREATION_BACKLOG),
+            creations: broadcast::Sender::new(BACKLOG),
+            removals: broadcast::Sender::new(BACKLOG),
             queries: WorkQueue::default(),
             responses: JoinSet::new(),
             stops: Saved::load(&STOPS, store),
@@ -167,6 +169,7 @@ impl Mirror {
             gwbridge: synchroniser.gwbridge.subscribe(),
             low_priority: synchroniser.low_priority.clone(),
             creations: synchroniser.creations.clone(),
+            removals: synchroniser.removals.clone(),
         };
 
         tasks.spawn(synchroniser.run());
@@ -184,6 +187,11 @@ impl Mirror {
     /// connected](Self::is_connected).
     pub fn creations(&self) -> broadcast::Receiver<String> {
         self.creations.subscribe()
+    }
+
+    /// Like [`creations`](Self::creations), for the containers that Docker removes.
+    pub fn removals(&self) -> broadcast::Receiver<String> {
+        self.removals.subscribe()
     }
 
     /// Queues low-priority queries, which are sent when no others are due.
@@ -230,6 +238,7 @@ struct Synchroniser {
     /// The Engine's `default-stop-timeout` in seconds.
     default_stop_timeout: Option<u32>,
     creations: broadcast::Sender<String>,
+    removals: broadcast::Sender<String>,
     queries: WorkQueue,
     responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
     stops: Saved<Stops>,
@@ -393,6 +402,13 @@ impl Synchroniser {
             });
             self.save_crashes(id);
         }
+        if event.action == "destroy" {
+            self.restarts
+                .send_modify(|restarts| restarts.handle_inspected(id, None));
+            self.save_crashes(id);
+            _ = self.removals.send(id.to_owned());
+        }
+
         let needs_inspection = self.update(|containers| containers.handle_event(id, event))
             || self.restarts.borrow().follows(id);
 

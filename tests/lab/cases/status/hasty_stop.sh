@@ -8,7 +8,13 @@
 
 launch_up 4
 for number in 2 3; do run $number "app$number" weave --restart always; done
-for number in 2 3; do wait_for 20 has_row 1 "app$number 1/1 host$number -"; done
+run 3 moved weave --restart always
+d 3 run -d --name crashing --network weave --restart always lab sh -c 'exit 3' >/dev/null
+d 3 run -d --name given-up --network weave --restart on-failure:1 lab sh -c 'sleep 2; exit 3' >/dev/null
+d 2 run -d --name attached --restart always lab >/dev/null
+weave 2 attach attached >/dev/null
+for name in app2 app3 moved attached crashing given-up; do wait_for 40 has_row 1 "$name [01]/1 host[23] .*"; done
+wait_for 40 has_row 1 '.*!.*given-up.*'
 
 scenario 'a container has just been replaced'
 d 2 rm -f app2 >/dev/null
@@ -17,8 +23,9 @@ run 2 app2 weave --restart always
 pause 1
 lab dockerd 2 stop
 
-scenario 'the last container has just been removed'
-d 3 rm -f app3 >/dev/null
+scenario 'the last containers have just been disconnected or removed'
+d 3 network disconnect weave moved
+d 3 rm -f app3 crashing given-up >/dev/null
 lab dockerd 3 stop
 
 scenario 'the daemon of a host without containers has just started'
@@ -26,7 +33,7 @@ restart_plugin 4
 pause 1
 lab dockerd 4 stop
 
-wait_for 60 has_row 1 '.*host host2 has been unreachable.*services that are down: app2.*'
+wait_for 60 has_row 1 '.*host host2 has been unreachable.*services that are down: app2, attached.*'
 wait_for 60 has_row 1 '.*hosts host[34], host[34] have been unreachable.*no service is affected.*'
 
 for number in 2 3 4; do lab dockerd $number start; done
