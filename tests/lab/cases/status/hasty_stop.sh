@@ -16,24 +16,27 @@ weave 2 attach attached >/dev/null
 for name in app2 app3 moved attached crashing given-up; do wait_for 40 has_row 1 "$name [01]/1 host[23] .*"; done
 wait_for 40 has_row 1 '.*!.*given-up.*'
 
-scenario 'a container has just been replaced'
+# On host 2, a container has just been replaced.
 d 2 rm -f app2 >/dev/null
 wait_for 20 status_omits 1 app2
 run 2 app2 weave --restart always
 pause 1
 lab dockerd 2 stop
 
-scenario 'the last containers have just been disconnected or removed'
+# On host 3, the last containers have just been disconnected or removed.
 d 3 network disconnect weave moved
 d 3 rm -f app3 crashing given-up >/dev/null
 lab dockerd 3 stop
 
-scenario 'the daemon of a host without containers has just started'
+# Host 4 has no containers, and its daemon has just started.
 restart_plugin 4
 pause 1
 lab dockerd 4 stop
 
+scenario 'the host with containers is an outage'
 wait_for 60 has_row 1 '.*host host2 has been unreachable.*services that are down: app2, attached.*'
+
+scenario 'the hosts without containers are not'
 wait_for 60 has_row 1 '.*hosts host[34], host[34] have been unreachable.*no service is affected.*'
 
 for number in 2 3 4; do lab dockerd $number start; done
