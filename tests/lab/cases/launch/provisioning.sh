@@ -34,6 +34,7 @@ set_vault() { # PASSWORD
 }
 
 # Runs the playbook at its highest verbosity. ANSIBLE_PLAYBOOK selects another version of Ansible.
+# ARGS can name playbooks to run before it.
 playbook() { # [ARGS...]
   local code=0
   "${ANSIBLE_PLAYBOOK:-/usr/bin/ansible-playbook}" -vvvvvv --diff -i "$files/inventory.yml" -e "@$files/lab.yml" \
@@ -85,8 +86,13 @@ wait_for 20 on 1 nsenter -t "$pid" -n curl -sf --noproxy '*' --max-time 5 "http:
 on 1 nsenter -t "$pid" -n /usr/bin/python3 -SI "$CLIENTS/steady.py" "$stop" http "$web" >>"$requests" 2>&1 &
 steady=$!
 
-scenario 'a second run changes nothing'
+scenario 'further runs change nothing, also in one process and with cached facts'
+export ANSIBLE_CACHE_PLUGIN=jsonfile ANSIBLE_CACHE_PLUGIN_CONNECTION=$files/facts
+mkdir "$files/facts"
+for number in 1 3; do echo '{"weave_cached": true}' >"$files/facts/host$number"; done
+assert_empty play --limit host1 "$REPO/examples/ansible/weave.yml"
 assert_empty play
+unset ANSIBLE_CACHE_PLUGIN ANSIBLE_CACHE_PLUGIN_CONNECTION
 
 scenario 'mistakes stop the run before it changes anything'
 other_build "$files/weave"
@@ -94,6 +100,19 @@ echo 'weave_password: not-the-right-one' >"$files/wrong.yml"
 assert_play_refused 'is not the password of host1' -e "@$files/wrong.yml" -e weave_join=host1
 assert_play_refused 'from 576 to 65535' -e '{"weave_flags": ["--mtu=1"]}' --limit host1
 assert_play_refused 'run `weave remove`' -e weave_remove=host3
+assert_play_refused 'run `weave password --change`' -e "@$files/wrong.yml" -e weave_change_password=true
+
+scenario 'so do unknown variables, wherever they are set'
+mkdir "$files"/{group,host}_vars
+echo 'weave_flag: [--mtu=1300]' >"$files/group_vars/weave.yml"
+echo 'weave_pasword: password-of-the-mesh' >"$files/host_vars/host3.yml"
+echo 'weave: {hosts: {host2: {weave_adress: host2}}, vars: {weave_version: 3}}' >"$files/more.yml"
+unknown='weave_adress, weave_flag, weave_pasword, weave_state, weave_version'
+for limit in all host1; do
+  assert_play_refused "does not know $unknown. Its variables are weave_address, " \
+    -i "$files/more.yml" -e weave_state=absent --limit $limit
+done
+rm -r "${files:?}"/{group,host}_vars
 
 scenario 'upgrade'
 assert_eq "$(play)" "$(everywhere Install) $(everywhere Launch)" changes
