@@ -11,8 +11,9 @@ PART := .ci/part.sh
 PARALLEL := .ci/parallel.sh
 # The same, but one after another, and keeps the results in target/results/.
 RECORD := .ci/record.sh
-# What upgrade-test starts from: the latest release, or an earlier commit until there is one.
-PREVIOUS_RELEASE := 86aa5809
+# What upgrade-test starts from. People run this version, so it never moves merely to make the test
+# pass: a failure means that their upgrade would fail too.
+PREVIOUS_RELEASE := 0c15458a
 # The Cargo profile of the tests, and of the plugin in the targets that share their build.
 TEST_PROFILE = $(or $(PROFILE),dev)
 # Tests that need root are marked as ignored, and so are those that only run by hand.
@@ -100,9 +101,10 @@ quick: ## check the formatting, and run the unit tests that need no root (TEST=p
 	cargo fmt --all --check
 	cargo test --locked --quiet --lib $(TEST)
 
-check: ## check formatting, lints, documentation, dependencies and workflows
+check: ## check formatting, golden files, lints, documentation, dependencies and workflows
 	@$(PART) formatting cargo fmt --all --check
 	@$(PART) shellcheck nice .ci/shellcheck.sh
+	@$(PART) 'golden files' .ci/golden_files.sh
 	@$(PART) clippy nice cargo clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" nice cargo doc --locked --no-deps
 	@$(PART) 'index of findings' sh -c '.ci/findings_index.sh | diff findings/README.md - || { echo "run: make findings-index"; exit 1; }'
