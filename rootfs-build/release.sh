@@ -3,6 +3,7 @@
 # a Debian package, third-party notices and an SBOM. Must run on amd64 or arm64.
 # ARCH=amd64 or ARCH=arm64 builds only that architecture. BINARY=path packages a prebuilt binary,
 # which must come from this checkout and toolchain for the notices and the SBOM to be accurate.
+# RELEASE_TAG=vVERSION first checks that the checkout is ready to be published under that tag.
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -12,13 +13,26 @@ fail() { echo "release: $*" >&2; exit 1; }
 # Creates a reproducible archive.
 pack() { tar --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -czf "$@"; } # ARCHIVE ARGS...
 
+check_ready_to_publish() {
+  [[ $RELEASE_TAG == "v$version" ]] ||
+    fail "the tag $RELEASE_TAG does not match version $version: correct the tag or Cargo.toml"
+  [[ -n ${MAINTAINER:-} ]] ||
+    fail "a published package needs a maintainer: set MAINTAINER='Name <address>', on GitHub as a repository variable"
+  if grep -rniE --include='*.md' 'unreleased|no release has' ./*.md docs/{README.md,guides,reference} examples >&2; then
+    fail "the lines above say that there is no release: rewrite them"
+  fi
+  grep -qE "^## ${version//./\\.}( |$)" CHANGELOG.md || fail "CHANGELOG.md has no section '## $version': add it"
+}
+
+version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -n 1)
+[[ -z ${RELEASE_TAG:-} ]] || check_ready_to_publish
+
 python=/opt/weave-net-tools/python/bin/python3
 [[ -x $python ]] || fail "the CycloneDX library is missing: run 'make release-deps'"
 MAINTAINER=${MAINTAINER:-$(git log -1 --format='%an <%ae>')} ||
   fail "cannot name the package's maintainer without Git: set MAINTAINER='Name <address>'"
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export MAINTAINER SOURCE_DATE_EPOCH
-version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -n 1)
 
 # The native binary comes first, because it generates the manual for all packages.
 own=$(dpkg --print-architecture)
@@ -38,7 +52,9 @@ for arch in "${architectures[@]}"; do
   cp plugin/rootfs/weave "$binary"
   pack "release/plugin-$arch.tar.gz" -C plugin config.json rootfs
   if [[ $arch == "$own" ]]; then
-    [[ $("$binary" --version) == "weave $version" ]] || fail "expected version $version, got $("$binary" --version)"
+    reported=$("$binary" --version)
+    # The commit follows the plus sign.
+    [[ ${reported%%+*} == "weave $version" ]] || fail "expected version $version, got $reported"
     "$binary" manual "$manual"
     pack release/manual.tar.gz -C "$manual" .
   fi

@@ -20,19 +20,21 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          fetch-depth: 0
           persist-credentials: false
-      # The checkout belongs to the runner's user, and `make release` reads the last commit.
+      # The checkout belongs to the runner's user, and the build reads its commit.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make release-deps ARCH=arm64
       - run: make release
-      - name: Check that the tag matches the version
-        run: test "$(release/weave-amd64 --version)" = "weave ${GITHUB_REF_NAME#v}"
+        env:
+          MAINTAINER: ${{ vars.MAINTAINER }}
+          RELEASE_TAG: ${{ github.ref_name }}
       - name: Check the Debian packages
         run: |
           apt-get -qq update
           apt-get -qq install -y --no-install-recommends lintian
           lintian release/*.deb
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: release/
@@ -57,11 +59,11 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
           path: release
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: results *
           path: results

@@ -16,22 +16,26 @@ doc=$share/doc/weave-net
 
 install -D -m 755 "$binary" "$root/usr/bin/weave"
 install -D -m 644 "$here/lintian-overrides" "$share/lintian/overrides/weave-net"
-install -D -m 644 -t "$doc" "$here/copyright" "$repo/README.md" "$repo/SECURITY.md"
+install -D -m 644 -t "$doc" "$here/copyright" "$repo"/{CHANGELOG,README,SECURITY}.md
 install -D -m 644 -t "$share/weave-net" "$repo/docs/report.schema.json"
-install -m 644 "$repo/CHANGELOG.md" "$doc/NEWS"
 install -m 644 "$notices" "$doc/THIRD-PARTY-NOTICES"
 cp -r "$repo/examples" "$doc/"
 # Warnings link to the guides.
 mkdir "$doc/docs"
-cp -r "$repo"/docs/{guides,reference,images} "$doc/docs/"
+cp -r "$repo"/docs/{README.md,guides,reference,images} "$doc/docs/"
+ln -s ../../../weave-net/report.schema.json "$doc/docs/"
+# The package leaves out the pages for contributors, so a link to one names its file instead.
+find "$doc" -name '*.md' -exec perl -0777 -pi -e '
+  s{\[([^][]+)\]\((?:\.\./)*(?:docs/)?(development/[^)#]+)[^)]*\)}{$1 (`docs/$2` in the source)}g;
+  s{\[([^][]+)\]\((?:\.\./)*(benches/[^)#]+|CONTRIBUTING\.md|LICENSE)[^)]*\)}{$1 (`$2` in the source)}g' {} +
 cat >"$doc/changelog" <<TEXT
 weave-net ($version) unstable; urgency=medium
 
-  * See NEWS.gz for the changes in this release.
+  * See CHANGELOG.md for the changes in this release.
 
  -- $MAINTAINER  $(date -u -R -d "@$SOURCE_DATE_EPOCH")
 TEXT
-gzip -9n "$doc"/{changelog,NEWS,README.md,THIRD-PARTY-NOTICES}
+gzip -9n "$doc"/{changelog,README.md,THIRD-PARTY-NOTICES}
 if [[ -d $manual/man ]]; then
   cp -r "$manual"/* "$share/"
   gzip -9n "$share"/man/man1/*

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `make release` produces complete artifacts, and its Debian package can be installed as documented,
-# upgraded, removed and purged.
+# upgraded, removed and purged. A checkout that is not ready to be published is refused.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
@@ -13,8 +13,25 @@ rm -rf "$sources"
 mkdir -p "$sources"
 cp -r "$REPO"/{Makefile,Cargo.*,rust-toolchain.toml,config.json,LICENSE,*.md,rootfs-build,docs,examples,src,crates,benches} "$sources/"
 ln -s "$REPO/tests" "$sources/tests"
-MAINTAINER='Lab <lab@example.com>' BINARY=$WEAVE make -s -C "$sources" release
+version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$sources/Cargo.toml" | head -n 1)
+make_release() { # TAG MAINTAINER
+  RELEASE_TAG=$1 MAINTAINER=$2 BINARY=$WEAVE make -s -C "$sources" release
+}
+maintainer='Lab <lab@example.com>'
 
+scenario 'a checkout that is not ready builds nothing'
+assert_exit 2 'the tag v0.1.0 does not match' make_release v0.1.0 "$maintainer"
+assert_exit 2 'needs a maintainer' make_release "v$version" ''
+echo 'It is unreleased.' >>"$sources/docs/guides/swarm.md"
+assert_exit 2 'It is unreleased.' make_release "v$version" "$maintainer"
+find "$sources" -name '*.md' -exec sed -i -E 's/unreleased|no release has/released/Ig' {} +
+sed -i 's/^## /##- /' "$sources/CHANGELOG.md"
+assert_exit 2 "no section '## $version'" make_release "v$version" "$maintainer"
+sed -i "s/^##- /## /; \$a ## $version" "$sources/CHANGELOG.md"
+[[ ! -e $release ]] || fail 'a refused release has left files'
+
+scenario 'the artifacts are complete'
+make_release "v$version" "$maintainer"
 (cd "$release" && sha256sum --quiet -c SHA256SUMS)
 mkdir "$sources/bundle"
 tar -C "$sources/bundle" -xzf "$release/plugin-$arch.tar.gz"
@@ -31,6 +48,20 @@ done
 for text in 'Permission is hereby granted' 'GNU LESSER GENERAL PUBLIC LICENSE'; do
   grep -qF "$text" "$release/THIRD-PARTY-NOTICES-$arch.txt" || fail "the notices lack '$text'"
 done
+
+scenario 'no link leads to a file that is not packaged'
+unpacked=$sources/unpacked
+dpkg-deb --extract "$release"/weave-net_*_"$arch".deb "$unpacked"
+for archive in "$release"/*.tar.gz; do tar -C "$unpacked" -xzf "$archive"; done
+links=0 broken=()
+while read -r page; do
+  for target in $(zcat -f "$page" | perl -ne 'print "$1\n" while /\]\((?!\w+:)([^)#]+)/g'); do
+    ((++links))
+    [[ -e ${page%/*}/$target ]] || broken+=("${page#"$sources"/}: $target")
+  done
+done < <(find "$unpacked" "$release" -name '*.md' -o -name '*.md.gz')
+((links > 100)) || fail "found only $links links"
+((${#broken[@]} == 0)) || fail "broken links: ${broken[*]}"
 
 lab_up 1
 d 1 plugin create "$PLUGIN" "$sources/bundle" >/dev/null
