@@ -36,13 +36,17 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          # The gate compares the golden files with those of earlier commits.
+          fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      # The checkout belongs to the runner's user.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: .ci/run
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: lab-logs-${{ matrix.engine }}-${{ github.run_attempt }}
           path: /tmp/weave-lab-tests/test/*.log

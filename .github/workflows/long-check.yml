@@ -39,11 +39,11 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - if: inputs.binary != ''
-        uses: actions/download-artifact@v4
+        uses: actions/download-artifact@v8
         with:
           name: release
           path: release
@@ -59,7 +59,7 @@ jobs:
             if [ -d "$path" ]; then tar -czf "target/results/${path##*/}.tar.gz" -C "$path" .; fi
           done
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: results ${{ inputs.check }} ${{ github.run_attempt }}
           path: target/results/

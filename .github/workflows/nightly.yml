@@ -27,6 +27,7 @@ jobs:
           - fuzz FUZZ_SECONDS=300
           - kernel-test
           - page-test
+          - bench NAME=recovery
           # New security advisories appear without any change here.
           - check
     uses: ./.github/workflows/long-check.yml
