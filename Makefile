@@ -151,7 +151,7 @@ page-test: ## render the status page in Chromium; screenshots go to target/page
 	cargo test --locked -p weave-net --lib status::tests -- --include-ignored --nocapture
 
 upgrade-test: export FROM ?= $(PREVIOUS_RELEASE)
-upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade three hosts one at a time under traffic (as root; FROM=git ref, or FROM_BINARY=its static binary)
+upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade standalone hosts and a swarm, and reboot them (as root; FROM=git ref, or FROM_BINARY=its static binary; TEST=part of a name)
 	tests/lab/upgrade.sh
 
 # Not part of `make test-all`: it downloads three kernels, and is slow under emulation.
