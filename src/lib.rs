@@ -16,3 +16,6 @@ mod locals;
 mod reconcile;
 mod status;
 mod subsystems;
+
+/// The release and the commit of this build, such as `3.0.0+0c15458a`.
+const VERSION: &str = env!("WEAVE_BUILD_VERSION");

@@ -211,7 +211,7 @@ const WITH_NAME: [&str; 4] = ["expose", "dns-add", "dns-remove", "dns-args"];
 
 /// Multi-host container networking for Docker
 #[derive(Debug, Parser)]
-#[command(name = "weave", version, after_help = EXIT_CODES, disable_help_subcommand = false)]
+#[command(name = "weave", version = crate::VERSION, after_help = EXIT_CODES, disable_help_subcommand = false)]
 #[command(max_term_width = 100)]
 struct Cli {
     #[command(subcommand)]

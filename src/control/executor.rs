@@ -448,7 +448,7 @@ impl Executor {
         let write = || -> Result<_, StoreError> {
             let _guard = self.targets.lock();
             let configured = self.daemon.loaded.borrow().settings.peers.clone();
-            let stored = Targets::load(&self.daemon.store)?;
+            let stored = Targets::load(&self.daemon.store);
             let mut overrides = stored.clone();
             let output = change(&mut overrides, &configured);
             if overrides != stored {

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weave_common::peer_address::PeerAddress;
-use weave_common::store::{Document, Report, Store, StoreError};
+use weave_common::store::{Discard, Document, Store, StoreError};
 use weave_mesh::TargetStatus;
 
 /// The overrides, which only the operator can repeat.
-pub(super) const DOCUMENT: Document<Targets, Report> = Document::new("peer-overrides");
+pub(super) const DOCUMENT: Document<Targets, Discard> = Document::new("peer-overrides").holding(
+    "the changes of `weave connect` and `weave forget`",
+    "repeat those commands",
+);
 
 /// Overrides of the peers that the settings configure.
 ///
@@ -27,8 +30,8 @@ impl Targets {
         ]
     }
 
-    /// Loads the overrides from the store. A missing document counts as empty.
-    pub(crate) fn load(store: &Store) -> Result<Self, StoreError> {
+    /// Loads the overrides from the store. A missing or unreadable document counts as empty.
+    pub(crate) fn load(store: &Store) -> Self {
         DOCUMENT.load(store)
     }
 
@@ -145,10 +148,10 @@ mod tests {
     fn overrides_are_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        assert_eq!(Targets::load(&store).unwrap(), Targets::default());
+        assert_eq!(Targets::load(&store), Targets::default());
         let mut targets = Targets::default();
         targets.connect(peers("c"), true, &peers("a"));
         targets.save(&store).unwrap();
-        assert_eq!(Targets::load(&store).unwrap(), targets);
+        assert_eq!(Targets::load(&store), targets);
     }
 }

@@ -4,14 +4,18 @@
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weave_common::store::{Document, Report, Store, StoreError};
+use weave_common::store::{Discard, Document, Store};
 use weave_common::task::run_blocking;
 use weave_config::LegacySocket;
 
 use crate::control::{Component, ControlError};
 
 /// The switches, which only the operator can set again.
-pub(super) const DOCUMENT: Document<StoredToggles, Report> = Document::new("enabled-components");
+pub(super) const DOCUMENT: Document<StoredToggles, Discard> = Document::new("enabled-components")
+    .holding(
+        "its record of whether the drivers and the API proxy are enabled",
+        "repeat `weave launch`, and any `weave stop-plugin` or `weave stop-proxy`",
+    );
 
 /// The persisted switches. `None` means that the component has never been switched.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,8 +40,7 @@ impl StoredToggles {
 
 /// Returns the state that [`Toggles::switch`] would store, or `None` if it is stored already.
 pub(crate) fn preview(store: &Store, component: Component, on: Option<bool>) -> Option<bool> {
-    // The daemon also starts from the defaults if the document is unreadable, and reports that.
-    let before = DOCUMENT.load(store).unwrap_or_default();
+    let before = DOCUMENT.load(store);
     let mut after = before;
     let on = after.set(component, on);
     (after != before).then_some(on)
@@ -60,14 +63,8 @@ pub(crate) struct Toggles {
 impl Toggles {
     /// Loads the stored switches. By default, the plugin component is enabled if any legacy sockets
     /// are configured.
-    ///
-    /// If the document is unreadable, returns the defaults together with the error.
-    pub(crate) fn load(store: Store, configured: &[LegacySocket]) -> (Self, Option<StoreError>) {
-        let (stored, error) = match DOCUMENT.load(&store) {
-            Ok(stored) => (stored, None),
-            Err(error) => (StoredToggles::default(), Some(error)),
-        };
-
+    pub(crate) fn load(store: Store, configured: &[LegacySocket]) -> Self {
+        let stored = DOCUMENT.load(&store);
         let on = stored.plugin.unwrap_or(!configured.is_empty());
         // Without configured sockets, `weave launch-plugin` serves both.
         let sockets = match configured {
@@ -75,15 +72,14 @@ impl Toggles {
             given => given.to_vec(),
         };
 
-        let toggles = Self {
+        Self {
             store,
             stored: Mutex::new(stored),
             plugin: watch::channel(on).0,
             proxy: watch::channel(stored.proxy == Some(true)).0,
             network: watch::channel(on).0,
             sockets,
-        };
-        (toggles, error)
+        }
     }
 
     /// Returns the legacy sockets to serve while the plugin component is enabled.
@@ -160,7 +156,7 @@ mod tests {
     #[test]
     fn toggles_persist_and_override_the_settings() {
         let dir = tempfile::tempdir().unwrap();
-        let load = |given: &[LegacySocket]| Toggles::load(Store::at(dir.path()), given).0;
+        let load = |given: &[LegacySocket]| Toggles::load(Store::at(dir.path()), given);
         let on = |toggles: &Toggles| *toggles.plugin().borrow();
         assert!(!on(&load(&[])));
         assert!(on(&load(&[LegacySocket::Weave])));

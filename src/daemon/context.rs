@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::Warnings;
 use weave_config::{LegacySocket, LoadedSettings, Scope, Settings};
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
@@ -56,14 +56,14 @@ impl DaemonContext {
     pub(super) fn open(
         loaded: LoadedSettings,
         paths: Paths,
+        store: Store,
         plugin: Option<String>,
         membership: Membership,
         stopped: &watch::Receiver<()>,
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let settings = loaded.settings.clone();
-        let store = Store::at(paths.state());
-        let runtime_store = Store::at(paths.run().join("weave"));
+        let runtime_store = store.beside(paths.run().join("weave"));
         let engine = Engine::new(paths.docker_socket());
         let docker = Mirror::start(
             engine.for_background(),
@@ -73,7 +73,7 @@ impl DaemonContext {
         );
         let warnings = Warnings::default();
         let scope = ScopeSelector::new(settings.scope, store.clone(), docker.swarm.clone());
-        let toggles = load_toggles(&settings, &store, &warnings);
+        let toggles = load_toggles(&settings, &store);
 
         let context = Self {
             settings,
@@ -148,23 +148,15 @@ fn notify_ready() {
     }
 }
 
-/// Loads the components' switches. If they are unreadable, sets a warning and uses the defaults.
-fn load_toggles(settings: &Settings, store: &Store, warnings: &Warnings) -> Toggles {
+/// Loads the components' switches.
+fn load_toggles(settings: &Settings, store: &Store) -> Toggles {
     let mut sockets = settings.legacy_sockets.clone();
     if settings.default_network && !sockets.contains(&LegacySocket::Weavemesh) {
         // The default network uses the `weavemesh` driver.
         sockets.push(LegacySocket::Weavemesh);
     }
 
-    let (toggles, load_error) = Toggles::load(store.clone(), &sockets);
-    if let Some(error) = load_error {
-        let remedy = "remove the file and repeat `weave launch-plugin` or `weave stop-plugin`";
-        warnings.set(
-            "components",
-            Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy),
-        );
-    }
-    toggles
+    Toggles::load(store.clone(), &sockets)
 }
 
 fn legacy_socket(paths: &Paths, legacy: LegacySocket) -> PathBuf {

@@ -1,19 +1,32 @@
 //! Starts the IP address allocator and connects it to the mesh.
 
+use std::fs::{File, TryLockError};
+use std::path::PathBuf;
+use std::time::Duration;
+
 use ipnet::IpNet;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use weave_common::warnings::{Code, Warning};
-use weave_ipam::watermark::Watermark;
+use weave_ipam::storage::Storage;
 use weave_ipam::{Config, Init, Ipam, MeshCommand};
-use weave_mesh::{Kind, Mesh};
+use weave_mesh::{Kind, Mesh, MeshEvent};
 
 use super::context::DaemonContext;
 use crate::reconcile::membership::quorum;
 
-/// Directory of the allocator's journal, relative to the state directory.
-const DIRECTORY: &str = "ipam";
+/// The subject of the warning that the allocator is not running.
+pub(crate) const WARNING_SUBJECT: &str = "ipam";
+
+/// The number of events that wait for the allocator, besides those that the mesh holds.
+const EVENT_BUFFER: usize = 256;
+
+/// The interval at which to check whether a launch has ended.
+const LAUNCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts the allocator. On failure, sets a warning and returns one that rejects all requests.
-pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
+pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Ipam {
     let settings = &context.settings;
     let config = Config {
         me: mesh.id(),
@@ -26,9 +39,9 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
     };
 
     // A journal from a backup has forgotten which ranges this host has given away since.
-    let directory = context.paths.state().join(DIRECTORY);
-    let watermark = Watermark::new(context.runtime_store.clone());
-    if let Err(error) = watermark.discard_outdated_journal(&directory) {
+    let storage = Storage::new(&context.paths);
+    let watermark = storage.watermark.clone();
+    if let Err(error) = watermark.discard_outdated_journal(&storage.dir) {
         // The allocator reports the same problem to the operator.
         tracing::debug!(%error, "failed to check whether the IPAM journal is outdated");
     }
@@ -38,16 +51,44 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
         watermark.observe(&command);
         execute_mesh_command(&sender, command);
     };
-    let events = mesh.subscribe_to(&[Kind::RING]);
+    let (to_allocator, events) = mpsc::channel(EVENT_BUFFER);
 
-    match Ipam::start(config, &directory, execute, events) {
-        Ok(ipam) => ipam,
+    match Ipam::start(config, &storage.dir, execute, events) {
+        Ok(ipam) => {
+            storage.report_loss(&context.store);
+            let launch_lock = storage.has_original().then(|| context.paths.state());
+            tasks.spawn(forward_events(mesh.clone(), launch_lock, to_allocator));
+            ipam
+        }
         Err(error) => {
-            let remedy = "repair or remove the directory, then restart the daemon; until then \
-                          `--ipam-driver` with this plugin does not work";
+            let remedy = "no container can get an address from the plugin until `weave launch` \
+                          has succeeded";
             let warning = Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy).outage();
-            context.warnings.set("ipam", warning);
+            context.warnings.set(WARNING_SUBJECT, warning);
             Ipam::unavailable(error.to_string())
+        }
+    }
+}
+
+/// Passes the mesh's events to the allocator, once no `weave launch` holds `launch_lock`.
+///
+/// A launch that fails puts back the journal from before its migration. That journal must not have
+/// missed a transfer, so the allocator hears of no peer until the migration is final.
+async fn forward_events(
+    mesh: Mesh,
+    launch_lock: Option<PathBuf>,
+    to_allocator: mpsc::Sender<MeshEvent>,
+) {
+    if let Some(Ok(lock)) = launch_lock.map(File::open) {
+        while let Err(TryLockError::WouldBlock) = lock.try_lock_shared() {
+            sleep(LAUNCH_POLL_INTERVAL).await;
+        }
+    }
+
+    let mut events = mesh.subscribe_to(&[Kind::RING]);
+    while let Some(event) = events.recv().await {
+        if to_allocator.send(event).await.is_err() {
+            return;
         }
     }
 }

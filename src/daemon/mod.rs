@@ -9,7 +9,7 @@ mod context;
 mod dns;
 pub(crate) mod failed_start;
 mod held_sockets;
-mod ipam;
+pub(crate) mod ipam;
 pub(crate) mod log_file;
 mod priority;
 
@@ -92,6 +92,7 @@ pub(crate) async fn run(
     loaded: LoadedSettings,
     process: Box<dyn Process>,
     paths: Paths,
+    store: Store,
     plugin: Option<String>,
 ) -> io::Result<Exit> {
     // Install the handlers first, so that a signal during startup leads to a graceful shutdown.
@@ -104,12 +105,13 @@ pub(crate) async fn run(
         tasks.spawn(priority::keep_raised(plugin.clone()));
     }
     // Docker restores its networks as soon as the plugin responds.
-    let store = Store::at(paths.state());
-    blocking(move || weave_gateway::resume_forwarding(&store)).await;
-    let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
+    let for_gateways = store.clone();
+    blocking(move || weave_gateway::resume_forwarding(&for_gateways)).await;
+    let certificates = Certificates::start(paths.clone(), store.clone()).await;
     let context = DaemonContext::open(
         loaded,
         paths,
+        store,
         plugin,
         certificates.membership(),
         &sockets_closed,
@@ -246,7 +248,7 @@ async fn build(
     let services = start_services(&mesh, &networks, mounts.clone());
     let fixed_owners = start_fixed_owners(context, &mesh, tasks);
     let catalog = start_catalog(context, &mesh, &networks, tasks);
-    let ipam = ipam::start(context, &mesh)
+    let ipam = ipam::start(context, &mesh, tasks)
         .with_segments(adapters::NetworkSegments(networks.clone()))
         .with_mesh(mesh.clone());
     let dns = dns::start(context, &mesh, &networks, tasks);
@@ -593,15 +595,11 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
     let settings = &context.settings;
     let paths = &context.paths;
 
-    let overrides = Targets::load(&context.store).unwrap_or_else(|error| {
-        let remedy = "repair or remove the file, then repeat `weave connect`";
-        let warning = Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy);
-        context.warnings.set("targets", warning);
-        Targets::default()
-    });
+    let overrides = Targets::load(&context.store);
 
     let config = MeshConfig {
         nickname: settings.nickname.clone(),
+        version: crate::VERSION.to_owned(),
         bind: settings.host,
         data_path: certificates.data_path(),
         port: settings.port.control(),

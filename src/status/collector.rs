@@ -18,7 +18,7 @@ use weave_health::{HealthStatus, LostHost};
 use weave_ipam::IpamStatus;
 use weave_linux::link::LinkTraffic;
 use weave_linux::{listeners, memory, tap};
-use weave_mesh::{Kind, MeshStatus};
+use weave_mesh::{Kind, MeshStatus, Records};
 use weave_network::{
     EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
 };
@@ -219,7 +219,7 @@ impl Collector {
 
         let loaded = self.daemon.loaded.borrow().clone();
         let mut report = Report {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: crate::VERSION.to_owned(),
             uptime_seconds: self.daemon.started.elapsed().as_secs(),
             heap_bytes: memory::allocated(),
             scope: self.scope_report(),
@@ -524,6 +524,8 @@ impl Collector {
         services: &ServicesStatus,
     ) -> Vec<Warning> {
         let mut warnings = self.daemon.warnings.all();
+        warnings.extend(self.daemon.store.warnings());
+        warnings.extend(self.daemon.mesh.incompatible_hosts(can_read_records));
 
         // A swarm authenticates its nodes, so it needs no password.
         let is_standalone = *self.daemon.scope.subscribe().borrow() == Some(Scope::Local);
@@ -553,6 +555,16 @@ impl Collector {
             warnings.push(Warning::new(Code::KERNEL_FEATURE, message, remedy).about("conntrack"));
         }
         warnings
+    }
+}
+
+/// Returns whether this version can use the records that another has published.
+fn can_read_records(kind: Kind, records: &Records) -> bool {
+    match kind {
+        Kind::NAME => weave_dns::can_read_records(records),
+        Kind::RING => weave_ipam::can_read_records(records),
+        Kind::GATEWAY => weave_gateway::can_read_records(records),
+        _ => true,
     }
 }
 

@@ -25,5 +25,6 @@ mod transports;
 mod vip_conflicts;
 
 pub(crate) use self::collector::Collector;
+pub(crate) use self::own_warnings::LAUNCH_RECORD;
 pub(crate) use self::report::{NetworkReport, Report};
 pub(crate) use self::source::ReportSource;

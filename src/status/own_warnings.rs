@@ -11,6 +11,10 @@ use weave_proxy::ProxyStatus;
 
 use super::report::{MissingFeature, Report};
 
+/// The name under which the lost record of `weave launch` appears among the rejected settings.
+/// Without it, all published ports are closed.
+pub(crate) const LAUNCH_RECORD: &str = "launch.json";
+
 /// Returns the warnings that follow from the sections of a report.
 pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
     let mut warnings = Vec::new();
@@ -26,7 +30,8 @@ pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
         let remedy = "correct or remove the setting";
         warnings.push(
             Warning::new(Code::SETTING_INVALID, rejected.to_string(), remedy)
-                .about(&rejected.setting),
+                .about(&rejected.setting)
+                .outage_if(rejected.setting == LAUNCH_RECORD),
         );
     }
     warnings.extend(report.missing_features.iter().map(of_missing_feature));

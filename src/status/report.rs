@@ -263,7 +263,7 @@ pub(crate) mod examples {
         let (settings, rejected) = Settings::load(environment, &[], &Paths::of_host());
         let segment = SegmentId::of_name("web");
         let mut report = Report {
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: crate::VERSION.into(),
             uptime_seconds: 93_784,
             heap_bytes: 2_400_000,
             settings: settings.effective(),

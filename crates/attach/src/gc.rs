@@ -22,7 +22,10 @@ use super::record::{Attachment, is_attachment_network};
 use super::{Attachments, Shared};
 
 /// The [`Intents`]. Without them, the addresses of an interrupted command may leak.
-const DOCUMENT: Document<BTreeSet<Intent>, Discard> = Document::new("attachment-intents");
+const DOCUMENT: Document<BTreeSet<Intent>, Discard> = Document::new("attachment-intents").holding(
+    "its list of unfinished attachments",
+    "repeat any `weave attach` that was interrupted",
+);
 
 /// Time between periodic collections.
 const INTERVAL: Duration = Duration::from_secs(30);

@@ -32,7 +32,7 @@ use tokio::sync::{Mutex, RwLock, watch};
 use tracing::debug;
 use weave_common::lookup;
 use weave_common::paths::Paths;
-use weave_common::store::{Discard, Document, Report, Store};
+use weave_common::store::{Discard, Document, Store};
 use weave_common::task::blocking;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_datapath::HostDatapath;
@@ -51,7 +51,10 @@ pub use self::status::AttachmentReport;
 use weave_labels::workloads::Workloads;
 
 /// The attachments, in the durable store.
-const DOCUMENT: Document<Vec<Attachment>, Report> = Document::new(ATTACHMENTS_DOCUMENT);
+const DOCUMENT: Document<Vec<Attachment>, Discard> = Document::new(ATTACHMENTS_DOCUMENT).holding(
+    "its attachments",
+    "repeat `weave attach` and `weave expose`",
+);
 
 /// The name of the document that an [`AttachCommand`] changes.
 pub const ATTACHMENTS_DOCUMENT: &str = "attachments";
@@ -116,22 +119,12 @@ pub struct Dependencies {
 impl Attachments {
     /// Loads the attachments stored by a previous run of the daemon.
     pub fn load(deps: Dependencies, paths: &Paths) -> Self {
-        let stored = DOCUMENT.load(&deps.store);
+        let stored = DOCUMENT.try_load(&deps.store);
         let is_incomplete = stored.is_err();
-        let stored: Vec<Attachment> = match stored {
-            Ok(all) => all,
-            Err(error) => {
-                let remedy = "remove the file and repeat `weave attach` and `weave expose`";
-                deps.warnings.set(
-                    LOAD_SUBJECT,
-                    Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy),
-                );
-                Vec::new()
-            }
-        };
+        let stored = stored.ok().flatten().unwrap_or_default();
 
         // The durable store is out of date if it was lost, or restored from an older backup.
-        let runtime_store = Store::at(paths.run().join("weave"));
+        let runtime_store = deps.store.beside(paths.run().join("weave"));
         let current = RUNTIME_COPY.load_if_present(&runtime_store);
         let needs_commit = current.is_some();
         let all = current.unwrap_or(stored);

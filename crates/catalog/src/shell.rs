@@ -27,7 +27,10 @@ use crate::status::{self, CatalogStatus};
 use crate::table::{KnownHosts, Table};
 
 /// What a daemon needs after a reboot, before Docker responds. In the durable store.
-static MEMORY: Document<Memory, Discard> = Document::new("catalog");
+static MEMORY: Document<Memory, Discard> = Document::new("catalog").holding(
+    "its list of catalogs",
+    "restart the catalogs' clients that have failed to start",
+);
 
 /// The latest publication, in the runtime store. The next daemon repeats it until Docker responds,
 /// which can take longer than other hosts keep the records of a previous daemon.

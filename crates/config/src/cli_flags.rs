@@ -118,7 +118,6 @@ impl SettingArgs {
 impl Args for SettingArgs {
     fn augment_args(command: Command) -> Command {
         let command = command
-            .version(env!("CARGO_PKG_VERSION"))
             .args_override_self(true)
             .arg(positional())
             .args(SETTINGS.iter().filter_map(setting_arg));

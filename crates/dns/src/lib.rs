@@ -63,7 +63,7 @@ pub use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::outbound::{ContainerPolicy, OutboundPolicy};
-pub use self::record::Binding;
+pub use self::record::{Binding, can_read_records};
 pub use self::sandbox::{OtherNames, Sandbox, SandboxNetwork, Sandboxes};
 use self::server::Server;
 pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
@@ -77,13 +77,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The names that were added with `weave dns-add`.
-const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new(NAMES_DOCUMENT);
+const DOCUMENT: Document<Vec<AddedName>, Discard> =
+    Document::new(NAMES_DOCUMENT).holding("the names of `weave dns-add`", "repeat `weave dns-add`");
 
 /// The name of the document that `weave dns-add` and `weave dns-remove` change.
 pub const NAMES_DOCUMENT: &str = "dns-names";
 
 /// The last owner of the server's default address.
-const HOLDER: Document<Holder, Discard> = Document::new("dns-server");
+const HOLDER: Document<Holder, Discard> = Document::new("dns-server").holding(
+    "its record of whether the weaveDNS server is wanted",
+    "repeat `weave dns-args` if containers use it",
+);
 
 /// Maximum number of UDP queries held until their client is identified. Excess ones are dropped.
 const MAX_WAITING: usize = 1024;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use weave_common::types::{DnsName, SegmentId};
+use weave_mesh::Records;
 use weave_mesh::codec::{self, FormatError};
 
 /// Format version of these records. Values with another version come from a newer daemon and are
@@ -69,6 +70,12 @@ impl<'a> RegistrationRef<'a> {
     pub(super) fn decode(value: &'a [u8]) -> Result<Self, FormatError> {
         codec::decode(FORMAT_VERSION, value)
     }
+}
+
+/// Returns whether another host's names are in a format that this version knows.
+pub fn can_read_records(records: &Records) -> bool {
+    let mut values = records.iter();
+    records.is_empty() || values.any(|(_, value)| RegistrationRef::decode(value).is_ok())
 }
 
 #[cfg(test)]

@@ -63,6 +63,7 @@ pub use self::kernel::{iptables, is_gateway_port, remove_all};
 pub use self::label::{
     GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label, is_one_off,
 };
+pub use self::record::can_read_records;
 pub use self::restriction::{RestrictedEndpoint, Restriction};
 pub use self::shell::{Dependencies, Gateways, NoGateway};
 pub use self::state::scope::Config;

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weave_common::port_range::PortRange;
+use weave_mesh::Records;
+use weave_network::record::Record;
 
 use super::label::PublishedPort;
 
@@ -100,4 +102,11 @@ impl GatewayRecord {
             self.backends.push(backend);
         }
     }
+}
+
+/// Returns whether another host's gateways are in a format that this version knows.
+pub fn can_read_records(records: &Records) -> bool {
+    let mut parts = records.iter().filter(|(id, _)| !id.is_empty()).peekable();
+    parts.peek().is_none()
+        || parts.any(|(id, value)| id.contains(&0) && GatewayRecord::decode(value).is_ok())
 }

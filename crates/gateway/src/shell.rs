@@ -57,7 +57,10 @@ use super::uplink::{ForwardingStep, Uplink, UplinkNetwork};
 const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
 
 /// The services that claim ports. They are saved so that they keep their ranks after a reboot.
-const CLAIMANTS: Document<BTreeSet<Claimant>, Discard> = Document::new("port-claimants");
+const CLAIMANTS: Document<BTreeSet<Claimant>, Discard> = Document::new("port-claimants").holding(
+    "the order in which services have claimed its published ports",
+    "check their owners with `weave status ports`",
+);
 
 /// Interval for repairs and retries, and for noticing new addresses of the host.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);

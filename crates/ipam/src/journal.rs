@@ -7,6 +7,8 @@
 //! invalid entry that is followed by a valid one is corruption. The journal is then rejected and
 //! left untouched: replaying a part of it could allocate addresses that are in use, or that were
 //! transferred to another peer.
+//!
+//! The first byte of each entry is its format. Opening a journal of the previous format migrates it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,11 +16,12 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
-use tracing::{debug, warn};
-use weave_common::store;
+use tracing::{debug, info, warn};
+use weave_common::store::{self, migration};
 
+use super::clock::unix_time;
 use super::state::{Entry, State};
-use super::wire;
+use super::{journal_v3, wire};
 
 /// The journal is compacted once it exceeds both this size in bytes and five times its snapshot.
 const COMPACTION_THRESHOLD: u64 = 4 << 20;
@@ -26,7 +29,11 @@ const COMPACTION_THRESHOLD: u64 = 4 << 20;
 /// Maximum entry size in bytes. Large enough for a snapshot of several hundred thousand addresses.
 const MAX_ENTRY_SIZE: usize = 256 << 20;
 
-const FILE_NAME: &str = "ipam.journal";
+pub(super) const FILE_NAME: &str = "ipam.journal";
+
+const CORRUPT_REMEDY: &str = "check the disk, move that directory away, and run `weave launch` \
+                              while the other hosts are reachable; this loses the addresses of \
+                              `weave ipam allocate` and `weave ipam claim`";
 
 #[derive(Debug)]
 pub(super) struct Journal {
@@ -43,8 +50,8 @@ impl Journal {
     ///
     /// # Errors
     ///
-    /// Returns [`io::ErrorKind::InvalidData`] if the journal is corrupt or was written by an
-    /// incompatible version, and any error from the file system.
+    /// Returns [`io::ErrorKind::InvalidData`] if the journal is corrupt or has an
+    /// unknown format, and any error from the file system.
     pub(super) fn open(
         dir: &Path,
         initial_state: impl FnOnce() -> State,
@@ -68,17 +75,35 @@ impl Journal {
         };
 
         let replayed = replay(&bytes)?;
+        if replayed.torn_length > 0 {
+            keep_torn_journal(&path, &bytes, replayed.torn_length);
+        }
+        if replayed.format != wire::VERSION {
+            return Self::migrate(dir, replayed.state);
+        }
+
         let journal = Self {
             dir: dir.to_owned(),
             file: OpenOptions::new().write(true).open(&path)?,
-            length: (bytes.len() - replayed.torn_entry.len()) as u64,
+            length: (bytes.len() - replayed.torn_length) as u64,
             snapshot_length: replayed.snapshot_length,
         };
-        if !replayed.torn_entry.is_empty() {
-            journal.discard_torn_entry(replayed.torn_entry)?;
+        if replayed.torn_length > 0 {
+            journal.file.set_len(journal.length)?;
         }
-
         Ok((journal, replayed.state))
+    }
+
+    /// Replaces a journal of an earlier format with a snapshot of its `state`.
+    fn migrate(dir: &Path, mut state: State) -> io::Result<(Self, State)> {
+        // Other peers may have seen the revisions of a migration that was undone.
+        state.revision = state.revision.max(unix_time().as_millis() as u64);
+
+        migration::keep_original(&dir.join(FILE_NAME))?;
+        let journal = Self::create(dir, &state)?;
+        File::open(dir)?.sync_all()?;
+        info!("migrated the IPAM journal to format {}", wire::VERSION);
+        Ok((journal, state))
     }
 
     /// Returns the state in the journal in `dir`, or `None` if there is no journal.
@@ -94,9 +119,10 @@ impl Journal {
         }
     }
 
-    /// Deletes the journal in `dir`, which must not be open.
-    pub(super) fn delete(dir: &Path) -> io::Result<()> {
-        fs::remove_file(dir.join(FILE_NAME))
+    /// Moves the journal in `dir` out of the way. It must not be open.
+    pub(super) fn set_aside(dir: &Path) -> io::Result<()> {
+        let path = dir.join(FILE_NAME);
+        fs::rename(&path, store::vacate_aside(&path)?)
     }
 
     /// Appends entries produced by [`encode`] and syncs them to disk.
@@ -148,42 +174,38 @@ impl Journal {
             snapshot_length: length,
         })
     }
+}
 
-    /// Truncates the file after its last valid entry.
-    fn discard_torn_entry(&self, torn_entry: &[u8]) -> io::Result<()> {
-        // Corruption of the very last entry looks the same, so keep the evidence. A full disk must
-        // not prevent the start.
-        let copy = self.dir.join("ipam.truncated");
-        let is_saved = store::replace(&copy, torn_entry).is_ok();
-        warn!(
-            bytes = torn_entry.len(),
-            copy = is_saved.then(|| tracing::field::display(copy.display())),
-            "discarding an incomplete entry at the end of the IPAM journal"
-        );
-
-        self.file.set_len(self.length)
-    }
+/// Keeps a copy of a journal whose last entry is incomplete. That entry was probably never
+/// acknowledged, but a file that has lost its end looks the same.
+fn keep_torn_journal(path: &Path, bytes: &[u8], torn_length: usize) {
+    // A full disk must not prevent the start.
+    let copy = store::vacate_aside(path).and_then(|aside| store::replace(&aside, bytes));
+    warn!(
+        bytes = torn_length,
+        has_copy = copy.is_ok(),
+        "discarding an incomplete entry at the end of the IPAM journal"
+    );
 }
 
 /// The result of replaying a journal.
-struct Replayed<'a> {
+struct Replayed {
     state: State,
+    format: u8,
     snapshot_length: u64,
-    /// The incomplete entry at the end, if any.
-    torn_entry: &'a [u8],
+    /// The length in bytes of the incomplete entry at the end, or 0.
+    torn_length: usize,
 }
 
-fn replay(bytes: &[u8]) -> io::Result<Replayed<'_>> {
-    let Some((first_entry, mut rest)) = read_entry(bytes)? else {
-        return Err(malformed("is corrupt: invalid snapshot"));
-    };
-    let Entry::Snapshot(mut state) = first_entry else {
-        return Err(malformed("is corrupt: the first entry is not a snapshot"));
+fn replay(bytes: &[u8]) -> io::Result<Replayed> {
+    let Some((snapshot @ [format, ..], mut rest)) = split_entry(bytes) else {
+        return Err(corrupt(": invalid snapshot"));
     };
     let snapshot_length = (bytes.len() - rest.len()) as u64;
 
-    while let Some((entry, after)) = read_entry(rest)? {
-        state.apply(&entry);
+    let mut entries = vec![snapshot];
+    while let Some((entry, after)) = split_entry(rest) {
+        entries.push(entry);
         rest = after;
     }
 
@@ -193,16 +215,40 @@ fn replay(bytes: &[u8]) -> io::Result<Replayed<'_>> {
     if is_corrupt {
         let total = bytes.len();
         let offset = total - rest.len();
-        return Err(malformed(&format!(
-            "is corrupt at byte {offset} of {total}"
-        )));
+        return Err(corrupt(&format!(" at byte {offset} of {total}")));
     }
 
+    let state = match *format {
+        wire::VERSION => apply_entries(&entries),
+        journal_v3::VERSION => journal_v3::replay(&entries),
+        _ => None,
+    };
+    let Some(state) = state else {
+        return Err(invalid_data(format!(
+            "{FILE_NAME} was written by another version, in format {format}; run `weave launch` \
+             with that version or a later one"
+        )));
+    };
+
     Ok(Replayed {
-        state: *state,
+        state,
+        format: *format,
         snapshot_length,
-        torn_entry: rest,
+        torn_length: rest.len(),
     })
+}
+
+/// Returns the state that the bodies of entries add up to, or `None` if one cannot be decoded.
+fn apply_entries(entries: &[&[u8]]) -> Option<State> {
+    let (first, rest) = entries.split_first()?;
+    let Entry::Snapshot(mut state) = wire::decode_exact(first)? else {
+        return None;
+    };
+
+    for entry in rest {
+        state.apply(&wire::decode_exact(entry)?);
+    }
+    Some(*state)
 }
 
 /// Appends a framed entry to `to`: length, checksum and body.
@@ -211,21 +257,6 @@ pub(super) fn encode(entry: &Entry, to: &mut Vec<u8>) {
     to.extend_from_slice(&(body.len() as u32).to_be_bytes());
     to.extend_from_slice(&checksum(&body));
     to.extend_from_slice(&body);
-}
-
-/// Decodes the first entry and returns it with the remaining bytes.
-///
-/// Returns `None` if the entry is incomplete or fails its checksum, and an error if it is intact
-/// but cannot be decoded.
-fn read_entry(bytes: &[u8]) -> io::Result<Option<(Entry, &[u8])>> {
-    let Some((body, rest)) = split_entry(bytes) else {
-        return Ok(None);
-    };
-
-    match wire::decode_exact(body) {
-        Some(entry) => Ok(Some((entry, rest))),
-        None => Err(malformed("was written by another version of this plugin")),
-    }
 }
 
 /// Returns the body of the first entry and the bytes after it, if that entry is intact.
@@ -244,8 +275,12 @@ fn split_entry(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((body, rest))
 }
 
-fn malformed(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("ipam.journal {what}"))
+fn corrupt(detail: &str) -> io::Error {
+    invalid_data(format!("{FILE_NAME} is corrupt{detail}; {CORRUPT_REMEDY}"))
+}
+
+fn invalid_data(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 fn checksum(bytes: &[u8]) -> [u8; 4] {
@@ -405,8 +440,8 @@ mod tests {
                 assert_eq!(fs::read(&path).unwrap(), corrupt);
             } else {
                 opened.unwrap();
-                let copy = fs::read(dir.path().join("ipam.truncated")).unwrap();
-                assert_eq!(copy, corrupt[last_entry..]);
+                let copy = fs::read(dir.path().join("ipam.journal.damaged")).unwrap();
+                assert_eq!(copy, corrupt);
             }
         }
     }

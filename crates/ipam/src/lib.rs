@@ -77,6 +77,7 @@ mod golden;
 mod holder;
 mod incarnation;
 mod journal;
+mod journal_v3;
 mod network_pools;
 mod paxos;
 pub mod pools;
@@ -89,6 +90,7 @@ mod shell;
 pub mod state;
 mod statics;
 mod status;
+pub mod storage;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -102,6 +104,7 @@ pub use pools::{CreatedPools, Pool, SubnetOrigin, SubnetPool};
 pub use scoped_subnet::ScopedSubnet;
 pub use segments::Segments;
 pub use status::{IpamState, IpamStatus, PeerShare, SubnetStatus};
+pub use wire::can_read_records;
 
 /// How long a request for a pool waits for Docker to create another network with the same subnet,
 /// which normally takes milliseconds. The network driver identifies a pool only by its subnet.

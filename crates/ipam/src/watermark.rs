@@ -11,7 +11,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
-use weave_common::store::{Discard, Document, Store};
+use weave_common::store::{Discard, Document, Store, StoreError};
 
 use super::journal::Journal;
 use super::ring::PeerRingState;
@@ -48,10 +48,10 @@ impl Watermark {
         }
     }
 
-    /// Deletes the journal in `dir` if it is older than the watermark.
+    /// Moves the journal in `dir` aside if it is older than the watermark.
     ///
     /// # Errors
-    /// Fails if the journal cannot be read or deleted.
+    /// Fails if the journal cannot be read or renamed.
     pub fn discard_outdated_journal(&self, dir: &Path) -> io::Result<()> {
         let published = DOCUMENT.load(&self.store);
         let Some(state) = Journal::read(dir)? else {
@@ -71,7 +71,12 @@ impl Watermark {
             ?published,
             "the IPAM journal is an older copy; discarding it and rejoining the ring"
         );
-        Journal::delete(dir)
+        Journal::set_aside(dir)
+    }
+
+    /// Makes any journal count as current.
+    pub(crate) fn clear(&self) -> Result<(), StoreError> {
+        DOCUMENT.remove(&self.store)
     }
 
     fn save(&self, generation: u64, revision: u64) {
@@ -114,6 +119,7 @@ mod tests {
 
             let kept = Journal::read(dir.path()).unwrap();
             assert_eq!(kept.is_some(), is_kept, "{generation}, {revision}");
+            assert_eq!(dir.path().join("ipam.journal.damaged").exists(), !is_kept);
         }
     }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_mesh::Records;
 
 use super::AddressSpace;
 use super::range::Range;
@@ -11,7 +12,7 @@ use super::ring::{Epoch, Incarnation, RingId, TakeoverProposal};
 use super::scoped_subnet::ScopedSubnet;
 
 /// The format version. Records and messages with a different version are ignored.
-const VERSION: u8 = 4;
+pub(crate) const VERSION: u8 = 4;
 
 /// The addresses that would satisfy a request: ring subnet, range and address space.
 pub(crate) type RangeQuery = (ScopedSubnet, Range, AddressSpace);
@@ -119,6 +120,12 @@ fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
         return None;
     }
     postcard::take_from_bytes(rest).ok()
+}
+
+/// Returns whether another peer's records are in the format of this version.
+pub fn can_read_records(records: &Records) -> bool {
+    let mut values = records.iter();
+    records.is_empty() || values.any(|(_, value)| value.first() == Some(&VERSION))
 }
 
 /// Key of the record that holds a peer's Paxos votes.

@@ -15,21 +15,25 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use tracing::debug;
-use weave_common::labels::{LabelMap, OVERSIZED, add_image_labels};
+use tracing::{debug, warn};
+use weave_common::labels::{ContainerLabels, LabelMap, OVERSIZED, add_image_labels};
 use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::task::blocking;
 use weave_docker::content_store::{self, BlobError};
 use weave_docker::engine::{ContainerImage, Descriptor, Engine, EngineError, Image};
 
 use super::container_files::ContainerFiles;
+use super::images_by_id;
 
 /// The labels by image ID, and then by the digest of the manifest. The classic image store has no
 /// manifests, and its ID is the digest of the configuration, so that serves as both keys.
 type Known = BTreeMap<String, BTreeMap<String, LabelMap>>;
 
 /// The known labels. Docker reports them again for the images that still exist.
-static DOCUMENT: Document<Known, Discard> = Document::new("image-labels");
+static DOCUMENT: Document<Known, Discard> = Document::new("image-labels").holding(
+    "the labels of removed images",
+    "recreate the containers whose image has been removed",
+);
 
 /// Interval for forgetting unused images, and for retrying a failed save.
 const GC_INTERVAL: Duration = Duration::from_secs(300);
@@ -56,6 +60,10 @@ struct State {
 impl Images {
     /// Loads the stored labels.
     pub(super) fn load(engine: Engine, files: ContainerFiles, store: &Store) -> Self {
+        if let Err(error) = images_by_id::migrate(store, &DOCUMENT) {
+            warn!(%error, "failed to migrate the labels of images");
+        }
+
         let saved = Saved::load(&DOCUMENT, store);
         let state = State {
             known: saved.content().clone(),
@@ -108,6 +116,18 @@ impl Images {
             self.added.notify_one();
         }
         Ok(Some(labels))
+    }
+
+    /// Returns what a container may have inherited according to the migrated labels, if its image
+    /// can have no other manifest than the one that they describe.
+    pub(super) async fn migrated_labels(
+        &self,
+        image: &ContainerImage,
+        container: &ContainerLabels,
+    ) -> Option<LabelMap> {
+        let labels = images_by_id::inherited(self.state.lock().known.get(&image.id)?, container)?;
+        let manifest = self.manifest_of(image).await.ok()?;
+        (digest(image, manifest.as_ref()) == image.id).then_some(labels)
     }
 
     /// Keeps the stored document up to date. This is a task of its own, so that a slow disk does
@@ -238,7 +258,9 @@ impl Images {
     }
 
     fn save(&self) {
-        let known = self.state.lock().known.clone();
+        // An image without manifests would read as one without labels in the first layout.
+        let mut known = self.state.lock().known.clone();
+        known.retain(|_, manifests| !manifests.is_empty());
         self.saved.lock().update(known);
     }
 }
@@ -331,6 +353,35 @@ mod tests {
         let images = start(&fake, dir.path());
         assert_eq!(images.labels(&image("i1", None)).await.unwrap(), None);
         assert_eq!(images.labels(&image("i1", Some("m1"))).await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn migrated_labels_count_only_for_an_image_with_one_manifest() {
+        let fake = FakeEngine::start(Some("1.51"), [("/info", "{}")]);
+        let dir = tempfile::tempdir().unwrap();
+        let policy = json!({"i1": {"works.weave.audit": "1"}, "i2": {}});
+        fs::write(dir.path().join("image-labels.json"), policy.to_string()).unwrap();
+        let all = json!({"i2": {"maintainer": "a"}}).to_string();
+        fs::write(dir.path().join("catalog-image-labels.json"), all).unwrap();
+
+        let keys = ["works.weave.audit", "works.weave.publish", "traefik.enable"];
+        let container = ContainerLabels::merged(&keys.map(|key| (key, "1")), &[]);
+        for _restart in 0..2 {
+            let images = start(&fake, dir.path());
+            for (id, manifest, expected) in [
+                ("i1", Some("i1"), [false, true, false]),
+                ("i2", Some("i2"), [true; 3]),
+                ("i1", Some("m1"), [false; 3]),
+                ("i1", None, [false; 3]),
+                ("i3", Some("i3"), [false; 3]),
+            ] {
+                let image = image(id, manifest);
+                let inherited = images.migrated_labels(&image, &container).await;
+                let resolved = container.with_image(inherited);
+                let own = keys.map(|key| resolved.own(key).is_some());
+                assert_eq!(own, expected, "{image:?}");
+            }
+        }
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@ pub mod container_files;
 pub mod endpoint_config;
 pub mod fixed_ip;
 mod images;
+mod images_by_id;
 pub mod keys;
 pub mod starting;
 pub mod unstarted_tasks;

@@ -192,7 +192,11 @@ impl Workloads {
         labels: &ContainerLabels,
         image: &ContainerImage,
     ) -> Result<ContainerLabels, EngineError> {
-        Ok(labels.with_image(self.images.labels(image).await?))
+        let mut inherited = self.images.labels(image).await?;
+        if inherited.is_none() {
+            inherited = self.images.migrated_labels(image, labels).await;
+        }
+        Ok(labels.with_image(inherited))
     }
 
     /// Returns the IDs and identities of the running containers of the services called `service`.

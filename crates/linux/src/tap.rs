@@ -234,9 +234,14 @@ pub fn check_support() -> io::Result<()> {
 
 fn open_clone_device() -> io::Result<File> {
     open_device(Path::new(DEVICE)).map_err(|error| {
-        io::Error::other(format!(
-            "cannot open {DEVICE}: {error}; load the tun module"
-        ))
+        // The device cgroup is the only check that fails with this error.
+        let remedy = if error.raw_os_error() == Some(libc::EPERM) {
+            "the container runtime denies it, as crun and runc 1.2.0 to 1.2.3 do; install runc \
+             1.2.4 or later, make it Docker's default runtime, and restart Docker"
+        } else {
+            "load the tun module"
+        };
+        io::Error::other(format!("cannot open {DEVICE}: {error}; {remedy}"))
     })
 }
 

@@ -18,6 +18,7 @@ use weave_common::store::Store;
 use weave_common::task::{blocking, run_blocking};
 use weave_common::tick;
 use weave_common::types::{PeerId, Secret};
+use weave_common::warnings::Warning;
 use weave_linux::tcp::Listener;
 
 use super::addresses::{Choices, Host};
@@ -350,6 +351,12 @@ impl Mesh {
     /// Returns a snapshot of the mesh status.
     pub fn status(&self) -> MeshStatus {
         self.lock().status()
+    }
+
+    /// Returns an outage for each host of another version that has records of some kind which fail
+    /// `can_read`.
+    pub fn incompatible_hosts(&self, can_read: fn(Kind, &Records) -> bool) -> Vec<Warning> {
+        self.lock().state.incompatible_hosts(can_read)
     }
 
     /// Returns the keys for tunnel handshakes.

@@ -67,6 +67,7 @@ pub use self::handle::Mesh;
 pub use self::index::{Found, Index};
 pub use self::password::RemovedHost;
 pub use self::peers::FAILURE_TIMEOUT;
+pub use self::persistence::check_state;
 pub use self::records::{Change, Records};
 pub use self::router::SendError;
 pub use self::state::{PublishError, RotateError};

@@ -5,26 +5,38 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use weave_common::store::{Discard, Document, Report, Store, StoreError};
+use weave_common::store::{Discard, Document, Report, Store, StoreError, migration};
 use weave_common::warnings::{Code, Warning, Warnings};
 
-use super::addresses::ChosenNetworks;
+use super::addresses::{self, ChosenNetworks};
 use super::dial::KnownPeer;
 use super::session::membership::{Proof, Removed};
 use super::trust::Trust;
 use crate::session::identity::Identity;
 
 /// The known peers, through which a restarted host finds the mesh again.
-const PEERS: Document<Vec<KnownPeer>, Report> = Document::new("known-peers");
+const PEERS: Document<Vec<KnownPeer>, Discard> = Document::new("known-peers").holding(
+    "its list of known hosts",
+    "name any that are missing with `weave connect`",
+);
 
 /// The chosen networks. Without them, they are chosen as at the first launch.
-const CHOSEN: Document<ChosenNetworks, Discard> = Document::new("chosen-networks");
+const CHOSEN: Document<ChosenNetworks, Discard> = Document::new("chosen-networks").holding(
+    "its choice of the networks between the hosts",
+    "run `weave launch` while your VPN or private network is up",
+);
 
 /// The swarm membership state. Without it, removed nodes are admitted again.
-const MEMBERSHIP: Document<StoredMembership, Report> = Document::new("swarm-membership");
+const MEMBERSHIP: Document<StoredMembership, Discard> = Document::new("swarm-membership").holding(
+    "its list of the nodes that were removed from the swarm",
+    "run `docker swarm ca --rotate` on a manager to invalidate their certificates",
+);
 
 /// The keyring and the lapsed peers. Without it, removed hosts are admitted again.
-const TRUST: Document<Trust, Report> = Document::new("trust");
+const TRUST: Document<Trust, Report> = Document::new("trust").holding(
+    "the mesh's password and its list of removed hosts",
+    "launch this host with the WEAVE_PASSWORD that `weave password` prints on another",
+);
 
 /// Delay before retrying a failed write, for example on a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -54,7 +66,7 @@ pub(super) struct StoredMembership {
 impl PersistentState {
     /// Loads the state stored by the previous instance. Anything unreadable is relearned from the
     /// mesh. Blocks the thread.
-    pub(super) fn load(store: Option<&Store>, warnings: &Warnings) -> Self {
+    pub(super) fn load(store: Option<&Store>) -> Self {
         let Some(store) = store else {
             return Self {
                 trust: Some(Trust::default()),
@@ -62,45 +74,17 @@ impl PersistentState {
             };
         };
 
-        let peers = PEERS.load(store).unwrap_or_else(|error| {
-            let what = format!("failed to load the list of known hosts: {error}");
-            let remedy = "name a host with `weave connect`, or restart the daemon if there is none";
-            warnings.set(
-                "known peers",
-                Warning::new(Code::STATE_UNREADABLE, what, remedy),
-            );
-            Vec::new()
-        });
-
-        let membership = MEMBERSHIP.load(store).unwrap_or_else(|error| {
-            let what = format!(
-                "failed to load the nodes that were removed from the swarm: {error}; this host \
-                 admits them until a manager reports their removal again"
-            );
-            let remedy = "to invalidate their certificates, run `docker swarm ca --rotate` on a \
-                          manager; restarting the daemon clears this warning";
-            warnings.set(
-                "membership",
-                Warning::new(Code::STATE_UNREADABLE, what, remedy),
-            );
-            StoredMembership::default()
-        });
-
-        let trust = TRUST.load(store).inspect_err(|error| {
-            let what = format!(
-                "failed to load the hosts that were removed from the mesh: {error}; this host \
-                 does not accept its password, which those hosts may know"
-            );
-            let remedy = "remove the file, and launch this host with the WEAVE_PASSWORD that \
-                          `weave password` prints on another host";
-            warnings.set("trust", Warning::new(Code::STATE_UNREADABLE, what, remedy));
-        });
+        if let Some(chosen) = addresses::migrate_paths(store, CHOSEN.name())
+            && let Err(error) = migration::replace(store, &CHOSEN, &chosen)
+        {
+            tracing::warn!(%error, "failed to migrate the chosen networks");
+        }
 
         Self {
-            peers,
+            peers: PEERS.load(store),
             chosen: CHOSEN.load(store),
-            membership,
-            trust: trust.ok(),
+            membership: MEMBERSHIP.load(store),
+            trust: TRUST.load(store).ok(),
             ..Self::default()
         }
     }
@@ -117,6 +101,16 @@ impl PersistentState {
         identity.save(self.epoch, store)?;
         MEMBERSHIP.save(store, &self.membership)
     }
+}
+
+/// Checks that the files without which a host cannot rejoin its mesh are readable.
+///
+/// # Errors
+/// Names the file and the remedy.
+pub fn check_state(store: &Store) -> Result<(), StoreError> {
+    Identity::read(store)?;
+    TRUST.load(store)?;
+    Ok(())
 }
 
 /// Writes the state to disk after every change, retrying on failure. Calls `on_saved` with each
@@ -155,12 +149,6 @@ pub(super) async fn run(
             Ok(()) if latest.is_cloned => return true,
             Ok(()) => {
                 warnings.clear("mesh state");
-                if !latest.peers.is_empty() {
-                    warnings.clear("known peers");
-                }
-                if latest.trust.is_some() {
-                    warnings.clear("trust");
-                }
                 on_saved(&latest);
             }
             Err(error) => warnings.set("mesh state", unwritable(&latest, &error)),
@@ -195,7 +183,7 @@ mod tests {
         warnings: &Warnings,
     ) -> (Identity, watch::Sender<PersistentState>, Writer) {
         let identity = Identity::load(Some(store), warnings);
-        let persistent = watch::Sender::new(PersistentState::load(Some(store), warnings));
+        let persistent = watch::Sender::new(PersistentState::load(Some(store)));
         let (store, warnings) = (store.clone(), warnings.clone());
         let writer = run(
             store,
@@ -248,7 +236,8 @@ mod tests {
         let text = r#"{"secret_key":"short","epoch":7}"#;
         std::fs::write(&path, text).unwrap();
         let (_, persistent, writer) = start(&store, &warnings);
-        assert!(warnings.all()[0].message.contains("failed to load"));
+        assert!(store.warnings()[0].is_outage);
+        check_state(&store).unwrap_err();
         tokio::time::sleep(RETRY_DELAY * 2).await;
         drop(persistent);
         assert!(!writer.await.unwrap());
@@ -256,27 +245,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_warning_about_lost_removals_ends_once_they_are_stored_again() {
+    async fn the_outage_for_lost_removals_ends_once_they_are_stored_again() {
         let dir = tempfile::tempdir().unwrap();
         let (store, warnings) = (Store::open(dir.path()).unwrap(), Warnings::default());
         std::fs::write(dir.path().join("trust.json"), "{").unwrap();
         let (_, persistent, _writer) = start(&store, &warnings);
         tokio::time::sleep(RETRY_DELAY * 2).await;
-        assert_eq!(warnings.all().len(), 1);
+        assert!(store.warnings()[0].is_outage);
+        check_state(&store).unwrap_err();
 
         persistent.send_modify(|persistent| persistent.trust = Some(Trust::default()));
         tokio::time::sleep(RETRY_DELAY).await;
-        assert_eq!(warnings.all(), []);
+        assert!(!store.warnings()[0].is_outage);
+        check_state(&store).unwrap();
     }
 
     #[test]
     fn an_unreadable_membership_raises_a_warning() {
         let dir = tempfile::tempdir().unwrap();
-        let warnings = Warnings::default();
+        let store = Store::at(dir.path());
         std::fs::write(dir.path().join("swarm-membership.json"), "{").unwrap();
 
-        PersistentState::load(Some(&Store::at(dir.path())), &warnings);
-        assert!(warnings.all()[0].message.contains("swarm-membership.json"));
+        PersistentState::load(Some(&store));
+        assert!(
+            store.warnings()[0]
+                .message
+                .contains("swarm-membership.json")
+        );
     }
 
     #[tokio::test]
@@ -298,7 +293,7 @@ mod tests {
         });
         drop(persistent);
         writer.await.unwrap();
-        assert_eq!(PersistentState::load(Some(&store), &warnings).peers, peers);
+        assert_eq!(PersistentState::load(Some(&store)).peers, peers);
         assert!(Identity::load(Some(&store), &warnings).epoch() > epoch);
         assert_eq!(warnings.all(), []);
     }

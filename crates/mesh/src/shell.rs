@@ -103,7 +103,7 @@ impl Shell {
     ) -> Self {
         let warnings = Warnings::default();
         let identity = Identity::load(store, &warnings);
-        let mut persistent = PersistentState::load(store, &warnings);
+        let mut persistent = PersistentState::load(store);
         persistent.epoch = identity.epoch();
 
         // The configured port may be 0, so prefer the one that was actually bound.

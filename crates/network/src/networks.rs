@@ -36,7 +36,10 @@ use super::{
 };
 
 /// The networks, in the durable store. Lost ones are restored from Docker's definitions.
-const DEFINITIONS: Document<Definitions, Discard> = Document::new("networks");
+const DEFINITIONS: Document<Definitions, Discard> = Document::new("networks").holding(
+    "its list of networks",
+    "run `docker start` for the containers that have failed to start",
+);
 
 /// The endpoints and their networks, in the runtime store.
 const ENDPOINTS: Document<Attachments, Discard> = Document::new("endpoints");

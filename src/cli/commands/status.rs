@@ -138,7 +138,7 @@ impl Version {
             Err(error) => return Err(error),
         };
 
-        let command = env!("CARGO_PKG_VERSION");
+        let command = crate::VERSION;
         let text = if self.json {
             json!({"command": command, "daemon": daemon}).to_string() + "\n"
         } else {

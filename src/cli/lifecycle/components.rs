@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use weave_common::warnings::Code;
 use weave_dns::DnsStatus;
 use weave_docker::engine::Engine;
+use weave_ipam::IpamState;
 use weave_ipam::pools::DEFAULT_NETWORK;
 use weave_plugin::default_network;
 use weave_proxy::ListenerStatus;
@@ -33,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The components to wait for.
 #[derive(Debug, Default)]
 pub(super) struct Components<'a> {
-    /// The datapath, the mesh listener, the tunnel, and weaveDNS if it is enabled.
+    /// The datapath, the mesh listener, the tunnel, the allocator, and weaveDNS if it is enabled.
     pub(super) essential: bool,
     /// The network and IPAM driver sockets.
     pub(super) drivers: bool,
@@ -116,6 +117,7 @@ impl Components<'_> {
                 failures.push(Failure::listener("mesh", cause, remedy, false));
             }
             failures.extend(datapath_failures(report));
+            failures.extend(state_failures(report));
             failures.extend(dns_failure(report));
         }
         if self.drivers {
@@ -159,9 +161,30 @@ fn datapath_failures(report: &Report) -> Vec<Failure> {
         let (cause, remedy) = (&warning.message, &warning.remedy);
         if warning.is(Code::DATAPATH_FAILED) {
             failures.push(Failure::new("datapath", cause, remedy, Duration::ZERO));
-        } else if warning.is(Code::LISTEN_FAILED) && warning.subject == "tunnel" {
+        } else if (warning.is(Code::LISTEN_FAILED) && warning.subject == "tunnel")
+            || (warning.is(Code::TUNNEL_FAILED) && warning.is_outage)
+        {
             failures.push(Failure::new("tunnel", cause, remedy, TUNNEL_TIMEOUT));
         }
+    }
+    failures
+}
+
+/// Returns the state that the daemon needs, but cannot read or write.
+fn state_failures(report: &Report) -> Vec<Failure> {
+    let mut failures = Vec::new();
+    for warning in &report.own_warnings {
+        if warning.is(Code::STATE_UNREADABLE) && warning.is_outage {
+            let (cause, remedy) = (&warning.message, &warning.remedy);
+            failures.push(Failure::new("state", cause, remedy, Duration::ZERO));
+        }
+    }
+
+    if let Some(ipam) = &report.ipam
+        && ipam.state == IpamState::DiskFull
+    {
+        let remedy = "free up space in /var/lib/weave";
+        failures.push(Failure::listener("allocator", &ipam.reason, remedy, false));
     }
     failures
 }

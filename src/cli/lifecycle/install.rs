@@ -15,6 +15,7 @@ use weave_docker::engine::{Engine, EngineError, Plugin};
 
 use super::bundle::{self, Variables};
 use super::saved_settings;
+use crate::VERSION;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{advice, terminal};
@@ -24,8 +25,6 @@ use crate::daemon::supervisor::CRASH_MESSAGE;
 
 /// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
 pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";
-
-pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Timeout for the first response of a daemon that is starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -254,7 +253,9 @@ pub(super) async fn check_not_downgrade(client: &Client) -> Result<(), CommandEr
 
 /// Splits a version into its numeric components, so that `3.10.1` sorts after `3.9.0`.
 fn parse_version(version: &str) -> Vec<u64> {
-    let parts = version.split(['.', '-', '+']);
+    // Builds of one release have no order, although a commit's ID can consist of digits.
+    let (release, _) = version.split_once('+').unwrap_or((version, ""));
+    let parts = release.split(['.', '-']);
     parts.map_while(|part| part.parse().ok()).collect()
 }
 
@@ -346,6 +347,7 @@ mod tests {
     fn versions_are_compared_numerically() {
         assert!(parse_version("3.10.0") > parse_version("3.9.1"));
         assert!(parse_version("3.0.0-rc1") <= parse_version("3.0.0"));
+        assert_eq!(parse_version("3.0.0+12345678"), parse_version("3.0.0"));
         assert!(parse_version("") < parse_version("1"));
     }
 }

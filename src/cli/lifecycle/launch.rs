@@ -30,20 +30,21 @@ use weave_docker::engine::{Engine, EngineError, Plugin, daemon_tls};
 
 use super::components::Components;
 use super::docker_host::DockerHost;
-use super::install::{self, NAME, VERSION};
+use super::install::{self, NAME};
 use super::joining::{Expectation, NotJoined};
 use super::password::{PasswordFile, PasswordMatch, password_in_use, shut_out};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
 use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
-use super::{bundle, changes, preflight};
+use super::{bundle, changes, preflight, stored_state};
+use crate::VERSION;
 use crate::cli::client::Client;
 use crate::cli::commands::docker_env;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, terminal};
 use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets, toggles};
-use crate::daemon::failed_start;
+use crate::daemon::{failed_start, ipam};
 use crate::status::render::Section;
 use crate::status::report::no_password;
 use crate::status::{Report, mesh_ports};
@@ -51,6 +52,7 @@ use crate::status::{Report, mesh_ports};
 const RESTARTED: &str = "restarted the plugin";
 
 #[derive(Debug, Args)]
+#[command(version = VERSION)]
 pub(in crate::cli) struct Launch {
     /// Serve the network `weave`, and the drivers `weave` and `weavemesh` [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
@@ -127,6 +129,7 @@ impl Launch {
         } else {
             None
         };
+        stored_state::check(paths)?;
         let plugin = install::find(&docker.engine, paths).await?;
         let launcher = Launcher {
             engine: &docker.engine,
@@ -271,6 +274,8 @@ struct Before {
     /// The password in use, which differs from the setting once the mesh has replaced it.
     password: Option<Secret>,
     has_joined: bool,
+    /// Whether the daemon has failed to open its journal, which it tries only at its start.
+    lacks_allocator: bool,
     /// The mesh ports of this host and its reachable peers.
     ports: BTreeSet<u16>,
 }
@@ -287,6 +292,9 @@ impl Before {
         Self {
             password: password_in_use(client).await,
             has_joined: peer_report::has_joined(&report),
+            lacks_allocator: report.own_warnings.iter().any(|warning| {
+                warning.key() == (Code::STATE_UNREADABLE.name(), ipam::WARNING_SUBJECT)
+            }),
             ports: mesh_ports::all(&report).into_values().collect(),
             version: Some(report.version),
         }
@@ -472,7 +480,10 @@ impl<'a> Launcher<'a> {
         // After an interrupted launch, the daemon may not be the executable that is installed.
         if !self.saved.is_applied_to(Some(plugin)) || failed_start::cause(self.paths).is_some() {
             Method::RestartPlugin
-        } else if is_same_program && password != PasswordMatch::Different {
+        } else if is_same_program
+            && password != PasswordMatch::Different
+            && !self.before.lacks_allocator
+        {
             Method::Reload
         } else {
             Method::RestartDaemon
@@ -523,7 +534,7 @@ impl<'a> Launcher<'a> {
         if !is_stored || plan.password_match == PasswordMatch::Different {
             outcome.add("set this host's password");
         }
-        if plan.reset_targets && Targets::load(&self.store).ok() != Some(Targets::default()) {
+        if plan.reset_targets && Targets::load(&self.store) != Targets::default() {
             outcome.add("discarded the hosts that were added or forgotten since the last launch");
         }
 
@@ -635,6 +646,7 @@ impl<'a> Launcher<'a> {
         switches: Switches,
         snapshot: &Snapshot<'_>,
     ) -> Result<Verified, CommandError> {
+        stored_state::discard_originals(self.paths)?;
         let launch = async {
             self.restart(plan).await?;
             self.verify(plan, switches).await
@@ -773,7 +785,7 @@ impl<'a> Launcher<'a> {
             None => Expectation::MayBeAlone,
         };
 
-        let targets = Targets::load(&self.store)?;
+        let targets = Targets::load(&self.store);
         let peers: Vec<PeerAddress> = targets
             .wanted(&settings.peers)
             .chain(targets.added())

@@ -15,5 +15,6 @@ mod preflight;
 pub(super) mod reset;
 mod rollback;
 pub(super) mod saved_settings;
+mod stored_state;
 pub(super) mod toggle;
 pub(super) mod uninstall;

@@ -2,7 +2,8 @@
 //! networks.
 //!
 //! The host's identity and addresses are not rolled back. The daemon may already have told its
-//! peers about them.
+//! peers about them. The exception is a file that it has migrated, which the previous version could
+//! not read.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,7 +16,7 @@ use weave_ipam::pools::DEFAULT_NETWORK;
 use weave_linux::netns::NetNs;
 
 use super::saved_settings::SavedSettings;
-use super::{bundle, install, reset};
+use super::{bundle, install, reset, stored_state};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::terminal;
@@ -97,6 +98,7 @@ impl<'a> Snapshot<'a> {
         // The daemon writes some of the files, so it must stop first.
         install::retry(async || self.stop_plugin().await).await?;
         self.restore_files()?;
+        stored_state::restore_originals(self.paths)?;
         install::retry(async || self.restore_plugin().await).await?;
 
         if self.plugin.as_ref().is_some_and(|plugin| plugin.enabled) {

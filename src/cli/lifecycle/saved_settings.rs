@@ -21,7 +21,10 @@ use weave_docker::engine::Plugin;
 use super::bundle::{self, Variables};
 
 /// The record of the last launch. Continuing without it could drop the password.
-pub(super) const DOCUMENT: Document<SavedSettings, Report> = Document::new("launch");
+pub(super) const DOCUMENT: Document<SavedSettings, Report> = Document::new("launch").holding(
+    "the settings of the last launch",
+    "repeat `weave launch` with all its flags",
+);
 
 /// The last word of a variable whose value is in the record. It is not valid in any setting.
 const MARKER: &str = "@launch.json";

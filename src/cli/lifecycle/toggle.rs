@@ -17,6 +17,7 @@ use crate::status::render::Section;
 
 /// Flags that Weave Net 2.x scripts pass. They are parsed only to explain what replaces them.
 #[derive(Debug, Args)]
+#[command(version = crate::VERSION)]
 pub(in crate::cli) struct Enable {
     #[command(flatten)]
     settings: SettingArgs,

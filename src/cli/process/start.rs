@@ -18,6 +18,7 @@ use crate::cli::lifecycle::saved_settings::{LOST, LOST_REMEDY, SavedSettings};
 use crate::cli::{FAILED, OK, advice, terminal};
 use crate::control::Process;
 use crate::daemon::{self, Exit, supervisor};
+use crate::status::LAUNCH_RECORD;
 
 /// Maximum time that shutdown waits for blocking system calls and disk I/O.
 ///
@@ -25,6 +26,7 @@ use crate::daemon::{self, Exit, supervisor};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
+#[command(version = crate::VERSION)]
 pub(in crate::cli) struct Daemon {
     #[command(flatten)]
     settings: SettingArgs,
@@ -80,6 +82,7 @@ impl Plugin {
 struct Sources {
     args: Vec<String>,
     paths: Paths,
+    store: Store,
     is_plugin: bool,
 }
 
@@ -95,7 +98,7 @@ impl Sources {
 
         let (settings, mut rejected) = Settings::load(variables, &self.args, &self.paths);
         rejected.extend(unreadable.map(|reason| Rejected {
-            setting: "launch.json".to_owned(),
+            setting: LAUNCH_RECORD.to_owned(),
             value: None,
             reason,
             effective: None,
@@ -106,8 +109,7 @@ impl Sources {
     /// Gives the variables that `weave launch` manages their current values. If its record is
     /// missing or unreadable, they get their fallbacks, and this returns the problem.
     fn resolve_managed(&self, variables: &mut [(OsString, OsString)]) -> Option<String> {
-        let loaded = SavedSettings::load(&Store::at(self.paths.state()));
-        let saved = loaded.as_ref().cloned().unwrap_or_default();
+        let saved = SavedSettings::load(&self.store).unwrap_or_default();
 
         let mut held = BTreeMap::new();
         for (name, value) in variables {
@@ -119,16 +121,9 @@ impl Sources {
             }
         }
 
-        match (loaded, saved.is_lost_for(&held)) {
-            (Ok(_), false) => None,
-            (Ok(_), true) => Some(format!("{LOST}; {LOST_REMEDY}")),
-            (Err(error), false) => Some(format!(
-                "{error}; remove the file and repeat `weave launch`"
-            )),
-            (Err(error), true) => Some(format!(
-                "{error}; {LOST}; remove the file and {LOST_REMEDY}"
-            )),
-        }
+        // The store reports an unreadable file, but not its effect.
+        let is_lost = saved.is_lost_for(&held);
+        is_lost.then(|| format!("{LOST}; {LOST_REMEDY}"))
     }
 }
 
@@ -165,9 +160,11 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     open_files::raise_limit();
     let inherited = fd_store::open(plugin.is_some(), &paths.run().join("docker/netns"));
 
+    let store = Store::at(paths.state());
     let sources = Sources {
         args: args.to_vec(),
         paths: paths.clone(),
+        store: store.clone(),
         is_plugin: plugin.is_some(),
     };
     let loaded = sources.load();
@@ -184,7 +181,7 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
         sources,
         log_filter,
     });
-    match run(daemon::run(loaded, process, paths, plugin)) {
+    match run(daemon::run(loaded, process, paths, store, plugin)) {
         Ok(Exit::Stop) => OK,
         Ok(Exit::Restart) => supervisor::RESTART_CODE,
         Err(error) => {

@@ -7,10 +7,16 @@ use weave_common::store::{Discard, Document, Saved, Store};
 use weave_docker::mirror::Swarm;
 
 /// The current nodes.
-const NODES: Document<Nodes, Discard> = Document::new("swarm-nodes");
+const NODES: Document<Nodes, Discard> = Document::new("swarm-nodes").holding(
+    "its list of the swarm's nodes",
+    "run `weave remove` for any node that has left the swarm meanwhile",
+);
 
 /// The addresses of removed nodes.
-const REMOVED: Document<BTreeSet<IpAddr>, Discard> = Document::new("removed-swarm-nodes");
+const REMOVED: Document<BTreeSet<IpAddr>, Discard> = Document::new("removed-swarm-nodes").holding(
+    "its list of the swarm's former nodes",
+    "run `weave remove` for any that `weave status hosts` still lists",
+);
 
 /// The addresses of each node, by node ID.
 type Nodes = BTreeMap<String, BTreeSet<IpAddr>>;

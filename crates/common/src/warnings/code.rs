@@ -36,6 +36,7 @@ codes! {
     HOST_SHUT_OUT = "host-shut-out",
     HOST_REMOVED = "host-removed",
     HOST_CLONED = "host-cloned",
+    HOST_INCOMPATIBLE = "host-incompatible",
     HOSTNAME_UNRESOLVED = "hostname-unresolved",
     NO_PASSWORD = "no-password",
     PASSWORD_OUTDATED = "password-outdated",

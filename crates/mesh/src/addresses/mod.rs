@@ -13,6 +13,7 @@
 //! The rule is sans-IO: the caller supplies the [`Host`], and a function that looks up routes.
 
 mod host;
+mod migration;
 mod range;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use tracing::debug;
 use weave_common::types::PeerId;
 
 pub use self::host::{Host, Interface, Route, RouteLookup};
+pub(crate) use self::migration::migrate_paths;
 use self::range::distance;
 pub use self::range::is_public;
 use crate::TargetStatus;

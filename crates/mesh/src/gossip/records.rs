@@ -49,6 +49,11 @@ impl PeerInfo {
         info.chosen.truncate(MAX_ADDRESSES);
         Some(info)
     }
+
+    /// Decodes the nickname and the version, with which the record of every version begins.
+    pub(crate) fn decode_name_and_version(value: &[u8]) -> Option<(&str, &str)> {
+        codec::decode(FORMAT, value).ok()
+    }
 }
 
 /// One end of a session, published as a [`Kind::LINK`] record.

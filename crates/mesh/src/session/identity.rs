@@ -8,14 +8,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use weave_common::store::{Document, Report, Store, StoreError};
-use weave_common::types::{ParseError, PeerId};
+use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_linux::clock;
 use x25519_dalek::{PublicKey, StaticSecret};
-use zeroize::{Zeroize, ZeroizeOnDrop};
+use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use crate::signature::{Signer, x25519_key};
 
@@ -23,7 +22,8 @@ use crate::signature::{Signer, x25519_key};
 pub(crate) const MIN_IDENTITY_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// The identity. The host's addresses and records belong to its key.
-const DOCUMENT: Document<StoredIdentity, Report> = Document::new("identity");
+const DOCUMENT: Document<StoredIdentity, Report> =
+    Document::new("identity").holding("its identity", "restart the plugin to join as a new host");
 
 /// A peer's key, and the numbers that distinguish this instance from all others.
 #[derive(Clone)]
@@ -47,20 +47,26 @@ struct SecretKey([u8; 32]);
 
 #[derive(Serialize, Deserialize, ZeroizeOnDrop)]
 struct StoredIdentity {
-    secret_key: String,
+    secret_key: SecretKey,
     epoch: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[zeroize(skip)]
     renewed: Option<u64>,
 }
 
-/// An error loading the stored identity.
-#[derive(Debug, Error)]
-enum LoadError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Key(#[from] ParseError),
+impl Serialize for SecretKey {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&Zeroizing::new(BASE64_STANDARD.encode(self.0)))
+    }
+}
+
+impl<'de> Deserialize<'de> for SecretKey {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = Zeroizing::new(String::deserialize(deserializer)?);
+        let bytes = Zeroizing::new(BASE64_STANDARD.decode(&*text).map_err(de::Error::custom)?);
+        let key = bytes.as_slice().try_into();
+        key.map(Self).map_err(de::Error::custom)
+    }
 }
 
 impl Identity {
@@ -77,8 +83,8 @@ impl Identity {
         let identity = match Self::read(store) {
             Ok(Some(identity)) => identity,
             Ok(None) => Self::generate(),
-            Err(error) => {
-                warnings.set("identity", unreadable(store, &error));
+            // The store reports the file.
+            Err(_) => {
                 return Self {
                     is_temporary: true,
                     ..Self::generate()
@@ -94,11 +100,12 @@ impl Identity {
     }
 
     /// Returns the stored identity, if there is one, with its start counter incremented.
-    fn read(store: &Store) -> Result<Option<Self>, LoadError> {
-        match DOCUMENT.load_if_present(store)? {
-            Some(document) => Ok(Some(Self::from_document(&document)?)),
-            None => Ok(None),
-        }
+    pub(crate) fn read(store: &Store) -> Result<Option<Self>, StoreError> {
+        let Some(stored) = DOCUMENT.load_if_present(store)? else {
+            return Ok(None);
+        };
+        let epoch = stored.epoch.saturating_add(1);
+        Ok(Some(Self::new(stored.secret_key.0, epoch, stored.renewed)))
     }
 
     /// Replaces the stored key with a new one. This resolves a duplicate identity, which typically
@@ -126,7 +133,7 @@ impl Identity {
             return Ok(());
         }
         let document = StoredIdentity {
-            secret_key: BASE64_STANDARD.encode(self.seed.0),
+            secret_key: self.seed.clone(),
             epoch: epoch.max(self.epoch),
             renewed: self.renewed,
         };
@@ -199,24 +206,6 @@ impl Identity {
             is_temporary: false,
         }
     }
-
-    fn from_document(document: &StoredIdentity) -> Result<Self, ParseError> {
-        // Invalid base64 yields no bytes, and so fails like a key of the wrong length.
-        let mut decoded = BASE64_STANDARD
-            .decode(&document.secret_key)
-            .unwrap_or_default();
-        let seed = decoded.as_slice().try_into();
-        decoded.zeroize();
-        let Ok(seed) = seed else {
-            return Err(ParseError::new(
-                "a base64-encoded 32-byte key",
-                "an invalid key",
-            ));
-        };
-
-        let epoch = document.epoch.saturating_add(1);
-        Ok(Self::new(seed, epoch, document.renewed))
-    }
 }
 
 impl fmt::Debug for Identity {
@@ -232,16 +221,6 @@ impl fmt::Debug for Identity {
 fn unix_time() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |since| since.as_secs())
-}
-
-fn unreadable(store: &Store, error: &LoadError) -> Warning {
-    let what = format!(
-        "failed to load this host's identity ({error}); using a temporary one until the next \
-         restart"
-    );
-    let dir = store.dir().display();
-    let remedy = format!("repair or remove identity.json in {dir}, and restart the daemon");
-    Warning::new(Code::STATE_UNREADABLE, what, remedy)
 }
 
 fn unwritable(store: &Store, error: &StoreError) -> Warning {

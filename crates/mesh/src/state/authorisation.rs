@@ -153,6 +153,7 @@ impl MeshState {
                 // The delta is not applied, so the old proof would remain and readmit the peer.
                 if !has_proof {
                     self.peers.withdraw_proof(owner);
+                    self.report_unreadable_metadata(delta, now);
                 }
                 self.reject(owner, &refusal, now);
                 false

@@ -9,6 +9,7 @@ mod departure;
 mod paths;
 mod presence;
 mod rotation;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -20,7 +20,10 @@ pub use self::table::Ownership;
 use self::table::Table;
 
 /// A manager's claims. Swarm does not record since when a service has had a label.
-static DOCUMENT: Document<Vec<Claim>, Discard> = Document::new("fixed-addresses");
+static DOCUMENT: Document<Vec<Claim>, Discard> = Document::new("fixed-addresses").holding(
+    "the order in which services have claimed fixed addresses",
+    "check that no two services list the same address",
+);
 
 /// A cloneable handle to the claims that the managers have published.
 #[derive(Debug, Clone, Default)]

@@ -20,7 +20,10 @@ use weave_plugin::default_network::{self, LEGACY_DRIVER};
 use super::{Dependencies, arguments, is_own};
 
 /// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.
-const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers");
+const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers").holding(
+    "the drivers of removed networks",
+    "run `docker network connect` for the stopped containers that were on them",
+);
 
 /// The interval between checks while a container cannot be repaired.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);

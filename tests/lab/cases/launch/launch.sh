@@ -59,7 +59,7 @@ assert_omits /host/run weave 1 status plugin
 assert_eq "$(weave 1 status networks --json | jq -r '.[].networks[].name')" weave
 weave 1 status endpoints | matches -E "^c1 +weave +$one " || fail 'c1 is not listed on the network weave'
 assert_eq "$(weave 1 report -f '{{.DNS.Domain}}{{range .mesh.peers}} {{.nickname}}{{end}}' | tr ' ' '\n' | sort | paste -sd' ')" 'host1 host2 weave.local'
-assert_eq "$(weave 1 report -f '{{json .version}}')" '"3.0.0"'
+weave 1 report -f '{{json .version}}' | matches -xE '"3\.0\.0\+[0-9a-z.]{8,}"'
 assert_report_matches_schema 1
 assert_refused 'invalid template: expected' weave 1 report -f '{{'
 shown=$(on 1 timeout 60 "$WEAVE" status --watch | grep -m 2 -c 'Version:' || true)

@@ -9,12 +9,22 @@
 //! A missing file is never an error: the document is empty, as on a new host. For a file that is
 //! corrupt or cannot be read, the document's declaration names one of two treatments:
 //!
-//! - `Discard` logs a warning and continues as if the file were missing. A damaged cache must not
-//!   stop the daemon.
-//! - `Report` returns the error, which must reach the operator together with a remedy. The loss of
-//!   an identity or a setting must not go unnoticed.
+//! - `Discard` continues as if the file were missing.
+//! - `Report` returns the error, for a document that must not be mistaken for an empty one.
 //!
-//! Loading never modifies a file. The next save replaces it.
+//! Loading never modifies a file. Unless the document is only a cache, its declaration also names
+//! the [`Loss`]. The store then keeps a damaged file, and lists it in [`Store::warnings`].
+//!
+//! # Versions
+//!
+//! A file in any format but the first is an object with the format's number in the field `version`.
+//! The first format has no such field, so that earlier releases can read it too. A file in a later
+//! format than [`FORMAT_VERSION`] is neither loaded nor replaced.
+
+mod damage;
+pub mod migration;
+#[cfg(test)]
+mod tests;
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -24,11 +34,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::task::run_blocking;
+pub use self::damage::{Loss, vacate_aside};
+use self::damage::{Problem, Problems};
+use crate::task::run_blocking;
+use crate::warnings::Warning;
+
+/// The format of all documents that this release reads and writes.
+pub const FORMAT_VERSION: u64 = 1;
 
 /// An error from loading, saving or removing a document.
 #[derive(Debug, Error)]
@@ -45,12 +61,42 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The document does not have the expected format. The file has not been modified.
-    #[error("invalid state file {path}: {source}", path = path.display())]
+    // The parser's message can quote a secret.
+    #[error(
+        "the state file {path} is damaged at line {line}, column {column}",
+        path = path.display(),
+        line = source.line(),
+        column = source.column()
+    )]
     Malformed {
         /// The file.
         path: PathBuf,
         /// The parser's error.
         source: serde_json::Error,
+    },
+    /// A later release has written the document. The file has not been modified.
+    #[error(
+        "the state file {path} has format {version}, but this version reads only format \
+         {FORMAT_VERSION}; run `weave launch` with the later version that has written it",
+        path = path.display()
+    )]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// The file's format.
+        version: u64,
+    },
+    /// A document that a host cannot work without is unreadable.
+    #[error(
+        "{source}, so this host is without {what}; restore the file, or delete it and {remedy}",
+        what = loss.what,
+        remedy = loss.remedy
+    )]
+    Lost {
+        /// What the file held.
+        loss: Loss,
+        /// Why it is unreadable.
+        source: Box<Self>,
     },
 }
 
@@ -59,6 +105,7 @@ pub enum StoreError {
 #[derive(Debug)]
 pub struct Document<T, IfUnreadable> {
     name: &'static str,
+    loss: Option<Loss>,
     marker: PhantomData<fn(IfUnreadable) -> T>,
 }
 
@@ -66,7 +113,7 @@ pub struct Document<T, IfUnreadable> {
 #[derive(Debug)]
 pub enum Discard {}
 
-/// Marks a [`Document`] whose loss the operator must know about.
+/// Marks a [`Document`] that the daemon must not mistake for an empty one.
 #[derive(Debug)]
 pub enum Report {}
 
@@ -75,7 +122,17 @@ impl<T, IfUnreadable> Document<T, IfUnreadable> {
     pub const fn new(name: &'static str) -> Self {
         Self {
             name,
+            loss: None,
             marker: PhantomData,
+        }
+    }
+
+    /// Declares that the file is more than a cache. See [`Loss`] for the arguments.
+    #[must_use]
+    pub const fn holding(self, what: &'static str, remedy: &'static str) -> Self {
+        Self {
+            loss: Some(Loss { what, remedy }),
+            ..self
         }
     }
 
@@ -96,6 +153,42 @@ impl<T, IfUnreadable> Document<T, IfUnreadable> {
     pub fn remove(&self, store: &Store) -> Result<(), StoreError> {
         store.remove(self.name)
     }
+
+    /// Loads the file, and tells the store whether that has worked.
+    fn read(&self, store: &Store, is_essential: bool) -> Result<Option<T>, StoreError>
+    where
+        T: DeserializeOwned,
+    {
+        let path = store.path(self.name);
+        let error = match store.load(self.name) {
+            Ok(content) => {
+                store.problems.record_success(&path, self.loss);
+                return Ok(content);
+            }
+            Err(error) => error,
+        };
+
+        if matches!(error, StoreError::Newer { .. }) {
+            let problem = Problem::Newer(error.to_string());
+            store.problems.record(&path, problem);
+            return Err(error);
+        }
+        let Some(loss) = self.loss else {
+            tracing::warn!(%error, "failed to load a state file");
+            return Err(error);
+        };
+
+        let problem = Problem::Damaged {
+            cause: error.to_string(),
+            loss,
+            is_essential,
+        };
+        store.problems.record(&path, problem);
+        Err(StoreError::Lost {
+            loss,
+            source: Box::new(error),
+        })
+    }
 }
 
 impl<T: DeserializeOwned> Document<T, Discard> {
@@ -109,13 +202,13 @@ impl<T: DeserializeOwned> Document<T, Discard> {
 
     /// Returns the content, or `None` if the file is missing or unreadable.
     pub fn load_if_present(&self, store: &Store) -> Option<T> {
-        match store.load(self.name) {
-            Ok(content) => content,
-            Err(error) => {
-                tracing::warn!(%error, "ignoring an unreadable state file");
-                None
-            }
-        }
+        self.try_load(store).unwrap_or_default()
+    }
+
+    /// Like [`load_if_present`](Self::load_if_present), but tells an unreadable file from a missing
+    /// one. The error has been reported already.
+    pub fn try_load(&self, store: &Store) -> Result<Option<T>, StoreError> {
+        self.read(store, false)
     }
 }
 
@@ -130,7 +223,7 @@ impl<T: DeserializeOwned> Document<T, Report> {
 
     /// Returns the content, or `None` if the file is missing.
     pub fn load_if_present(&self, store: &Store) -> Result<Option<T>, StoreError> {
-        store.load(self.name)
+        self.read(store, true)
     }
 }
 
@@ -191,6 +284,7 @@ pub struct Store {
     dir: Arc<Path>,
     /// Serialises writers, which would otherwise clobber each other's temporary file.
     saving: Arc<Mutex<()>>,
+    problems: Problems,
 }
 
 impl Store {
@@ -199,6 +293,17 @@ impl Store {
         Self {
             dir: dir.as_ref().into(),
             saving: Arc::default(),
+            problems: Problems::default(),
+        }
+    }
+
+    /// Returns a store in another directory, which shares its [warnings](Self::warnings) with this
+    /// one.
+    #[must_use]
+    pub fn beside(&self, dir: impl AsRef<Path>) -> Self {
+        Self {
+            problems: self.problems.clone(),
+            ..Self::at(dir)
         }
     }
 
@@ -219,6 +324,33 @@ impl Store {
         self.dir.join(format!("{name}.json"))
     }
 
+    /// Returns a warning for each file that could not be loaded, until it is deleted.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.problems.warnings()
+    }
+
+    /// Adds a file that is not a document to the [warnings](Self::warnings), if damaged content of
+    /// it has been [kept aside](vacate_aside).
+    pub fn report_kept_aside(&self, path: &Path, loss: Loss) {
+        self.problems.record_success(path, Some(loss));
+    }
+
+    /// Checks that no later release has written any of the documents.
+    ///
+    /// # Errors
+    /// Names the first such document, or fails if the directory cannot be read.
+    pub fn check_versions(&self) -> Result<(), StoreError> {
+        for path in files_in(&self.dir).map_err(io_error("list", &self.dir))? {
+            // Whoever loads an unreadable document reports it.
+            if path.extension().is_some_and(|last| last == "json")
+                && let Ok(text) = fs::read(&path)
+            {
+                check_version(&path, &text)?;
+            }
+        }
+        Ok(())
+    }
+
     fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StoreError> {
         let path = self.path(name);
         let text = match fs::read(&path) {
@@ -227,6 +359,7 @@ impl Store {
             Err(error) => return Err(io_error("read", &path)(error)),
         };
 
+        check_version(&path, &text)?;
         serde_json::from_slice(&text)
             .map(Some)
             .map_err(|source| StoreError::Malformed { path, source })
@@ -244,8 +377,8 @@ impl Store {
     fn replace(&self, path: &Path, text: &[u8]) -> Result<(), StoreError> {
         let _guard = self.saving.lock();
 
-        let is_unchanged = fs::read(path).is_ok_and(|before| before == text);
-        if !is_unchanged {
+        if fs::read(path).ok().as_deref() != Some(text) {
+            self.release(path)?;
             self.create_dir()?;
             replace(path, text).map_err(io_error("write", path))?;
         }
@@ -259,12 +392,24 @@ impl Store {
 
     fn remove(&self, name: &str) -> Result<(), StoreError> {
         let path = self.path(name);
-        match run_blocking(|| fs::remove_file(&path)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(io_error("remove", &path)(error))
+        run_blocking(|| {
+            self.release(&path)?;
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    Err(io_error("remove", &path)(error))
+                }
+                _ => Ok(()),
             }
-            _ => Ok(()),
+        })
+    }
+
+    /// Makes sure that nothing that could not be loaded is lost when a file is replaced or removed.
+    fn release(&self, path: &Path) -> Result<(), StoreError> {
+        if let Ok(text) = fs::read(path) {
+            check_version(path, &text)?;
         }
+        let kept = self.problems.keep_if_damaged(path);
+        kept.map_err(io_error("rename the damaged file", path))
     }
 
     fn create_dir(&self) -> Result<(), StoreError> {
@@ -273,6 +418,33 @@ impl Store {
             .mode(0o700)
             .create(&self.dir)
             .map_err(io_error("create", &self.dir))
+    }
+}
+
+/// Fails if `text` is marked with a later format than [`FORMAT_VERSION`].
+fn check_version(path: &Path, text: &[u8]) -> Result<(), StoreError> {
+    #[derive(Deserialize)]
+    struct Marked {
+        version: u64,
+    }
+
+    // Serde would also take a list of one number for the struct.
+    if text.trim_ascii_start().starts_with(b"{")
+        && let Ok(Marked { version }) = serde_json::from_slice(text)
+        && version > FORMAT_VERSION
+    {
+        let path = path.to_owned();
+        return Err(StoreError::Newer { path, version });
+    }
+    Ok(())
+}
+
+/// Lists a directory, which is empty if it does not exist.
+fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(dir) {
+        Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
     }
 }
 
@@ -316,102 +488,4 @@ fn write_and_rename(temporary: &Path, path: &Path, text: &[u8], mode: u32) -> io
 fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |source| StoreError::Io { what, path, source }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::MetadataExt;
-
-    use super::*;
-
-    const DISCARDED: Document<u32, Discard> = Document::new("number");
-    const REPORTED: Document<u32, Report> = Document::new("number");
-
-    #[test]
-    fn documents_persist_across_reopening() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path().join("deep/er")).unwrap();
-        assert_eq!(store.load::<u32>("number").unwrap(), None);
-        store.save("number", &1).unwrap();
-        store.save("number", &2).unwrap();
-        let again = Store::open(store.dir()).unwrap();
-        assert_eq!(again.load("number").unwrap(), Some(2));
-        again.remove("number").unwrap();
-        again.remove("number").unwrap();
-        assert_eq!(again.load::<u32>("number").unwrap(), None);
-    }
-
-    #[test]
-    fn a_document_that_has_not_changed_is_not_written_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        // Every write creates a new inode.
-        let file_after = |number| {
-            store.save("number", &number).unwrap();
-            fs::metadata(store.path("number")).unwrap().ino()
-        };
-        let first = file_after(1);
-        assert_eq!(file_after(1), first);
-        assert_ne!(file_after(2), first);
-    }
-
-    #[test]
-    fn concurrent_saves_succeed() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        std::thread::scope(|threads| {
-            for number in 0..8 {
-                let store = store.clone();
-                threads.spawn(move || (0..20).for_each(|_| store.save("number", &number).unwrap()));
-            }
-        });
-        assert!(store.load::<u32>("number").unwrap().is_some());
-    }
-
-    #[test]
-    fn stalled_disk_does_not_block_other_tasks() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        // Opening a FIFO that has no reader blocks, which simulates a stalled disk.
-        let stuck = dir.path().join("number.new");
-        nix::unistd::mkfifo(&stuck, nix::sys::stat::Mode::S_IRWXU).unwrap();
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .build()
-            .unwrap();
-        let saving = runtime.spawn(async move {
-            let other = tokio::spawn(async {});
-            (store.save("number", &1).is_ok(), other.is_finished())
-        });
-        std::thread::sleep(std::time::Duration::from_millis(100));
-        let (sender, receiver) = std::sync::mpsc::channel();
-        runtime.spawn(async move { sender.send(()).unwrap() });
-        let progress = receiver.recv_timeout(std::time::Duration::from_secs(10));
-        drop(File::open(&stuck).unwrap());
-        let (_, other_finished) = runtime.block_on(saving).unwrap();
-        assert!(progress.is_ok() && other_finished);
-    }
-
-    #[test]
-    fn a_missing_document_is_empty() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::at(dir.path().join("absent"));
-
-        assert_eq!(DISCARDED.load(&store), 0);
-        assert_eq!(DISCARDED.load_if_present(&store), None);
-        assert_eq!(REPORTED.load(&store).unwrap(), 0);
-        assert_eq!(REPORTED.load_if_present(&store).unwrap(), None);
-    }
-
-    #[test]
-    fn a_malformed_document_is_discarded_or_reported_but_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        store.save("number", "text").unwrap();
-
-        assert_eq!(DISCARDED.load(&store), 0);
-        let error = REPORTED.load(&store).unwrap_err();
-        assert!(matches!(error, StoreError::Malformed { .. }), "{error}");
-        assert_eq!(store.load("number").unwrap(), Some("text".to_owned()));
-    }
 }
