@@ -443,7 +443,7 @@ fn check_version(path: &Path, text: &[u8]) -> Result<(), StoreError> {
 fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(_) if !dir.is_dir() => Ok(Vec::new()),
         Err(error) => Err(error),
     }
 }
