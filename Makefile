@@ -107,13 +107,13 @@ check: ## check formatting, golden files, lints, documentation, dependencies and
 	@$(PART) 'golden files' .ci/golden_files.sh
 	@$(PART) clippy nice cargo clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" nice cargo doc --locked --no-deps
-	@$(PART) 'index of findings' sh -c '.ci/findings_index.sh | diff findings/README.md - || { echo "run: make findings-index"; exit 1; }'
+	@$(PART) 'index of findings' sh -c '.ci/findings_index.sh | diff tests/findings/README.md - || { echo "run: make findings-index"; exit 1; }'
 	@hash cargo-deny actionlint || { echo "run: make test-deps" >&2; exit 1; }
 	@$(PART) 'licences, bans and sources of dependencies' .ci/dependencies.sh
 	@$(PART) workflows actionlint .github/workflows/*.yml
 
-findings-index: ## regenerate findings/README.md
-	.ci/findings_index.sh >findings/README.md
+findings-index: ## regenerate tests/findings/README.md
+	.ci/findings_index.sh >tests/findings/README.md
 
 unit-tests:
 	@$(PART) 'unit tests' $(call RUN_TESTS,$(UNIT_TESTS))

@@ -175,7 +175,7 @@ def _duplicates(lab, snapshot):
 
 
 def _was_forgotten(lab, snapshot, interface):
-    """See findings/swarm_forgets_addresses_without_the_driver.sh."""
+    """See tests/findings/swarm_forgets_addresses_without_the_driver.sh."""
     network = interface.container.details["NetworkSettings"]["Networks"].get(interface.network, {})
     message = f"failed allocating network {network.get('NetworkID')} during init"
     return snapshot.swarm_addresses.count(interface.ipv4) > 1 and lab.has_logged(message)

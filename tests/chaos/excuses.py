@@ -1,7 +1,7 @@
 """The bugs of Docker that a run survives, by removing the container that they have damaged.
 
-Each excuse has the name of the script in findings/ that reproduces the bug without the plugin.
-They are too frequent to end a run, as the rare failures in `breakdowns` do.
+Each excuse has the name of the script in tests/findings/ that reproduces the bug without the
+plugin. They are too frequent to end a run, as the rare failures in `breakdowns` do.
 """
 
 import re
@@ -107,7 +107,7 @@ def false_exits(host):
 
 
 def _script(excuse):
-    return f"findings/{excuse.__name__}.sh"
+    return f"tests/findings/{excuse.__name__}.sh"
 
 
 def _links(kind, container, addresses):

@@ -364,7 +364,7 @@ def names_without_flags(context):
         networks = {interface.network for interface in client.interfaces}
 
         # On a dual-stack swarm network, Engine 20.10 forwards AAAA queries, and the lab has no
-        # server for them (findings/swarm_network_forwards_aaaa_queries.sh).
+        # server for them (tests/findings/swarm_network_forwards_aaaa_queries.sh).
         forwarded = networks & left_to_docker & {DUAL_STACK_NETWORK} if is_old else set()
         ipv4_only = [i.container.name for i in context.snapshot.interfaces if i.network in forwarded]
         answers = probes.resolve(probes.DOCKER_DNS, [c.name for c in containers], ipv4_only=ipv4_only)
@@ -521,14 +521,14 @@ def no_warnings(context):
     """`weave status` warns only about what the test has done on purpose."""
     for state in context.snapshot.hosts:
         # After a flush of the firewall, Docker cannot create bridge networks until it restarts
-        # (findings/flush_breaks_new_bridge_networks.sh).
+        # (tests/findings/flush_breaks_new_bridge_networks.sh).
         # Its error has two lines, and the remedy follows the second.
         expected = ["no password is set", "No chain/target/match by that name"]
         expected.append("(exit status 1)); restart Docker")
         # The hosts keep their first password in their settings.
         expected.append("configured with a replaced password")
         # The workload removes networks of stopped containers, and faults make restarts fail
-        # (findings/failed_restart_is_not_retried.sh).
+        # (tests/findings/failed_restart_is_not_retried.sh).
         expected += ["Docker has given up restarting", "a service cannot start"]
         # Faults kill the tasks of one slot again and again, which is reported for a while afterwards.
         expected += ["a service keeps crashing", "the update of a service has failed"]
@@ -598,12 +598,13 @@ def _pool_usage(context):
 
 def _swarm_may_duplicate(context, address):
     """Whether swarm can give this address to two containers through no fault of the plugin."""
-    # Two tasks have the same slot (findings/replaced_task_outlives_a_partition.sh).
+    # Two tasks have the same slot (tests/findings/replaced_task_outlives_a_partition.sh).
     if address in FIXED_ADDRESSES:
         return True
 
-    # Docker's own allocator loses track (findings/swarm_forgets_addresses_without_the_driver.sh,
-    # findings/timed_out_attachment_is_reused.sh).
+    # Docker's own allocator loses track
+    # (tests/findings/swarm_forgets_addresses_without_the_driver.sh,
+    # tests/findings/timed_out_attachment_is_reused.sh).
     is_builtin = network_of(address) not in OWN_IPAM_NETWORKS
     return is_builtin and context.cluster.allocated_by_swarm(address)
 

@@ -32,7 +32,7 @@ class LocalNames(ContainerWatcher):
         def resolves(**options):
             # Docker can forward an AAAA query. The lab has no server for it, so whether Docker then
             # responds depends on the rate limit for ICMP errors, and not on the daemon.
-            # See findings/swarm_network_forwards_aaaa_queries.sh.
+            # See tests/findings/swarm_network_forwards_aaaa_queries.sh.
             answers = probes.resolve(probes.DOCKER_DNS, [name], ipv4_only=[name], **options)
             return bool(answers.get(name))
 

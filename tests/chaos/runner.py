@@ -32,7 +32,7 @@ class Round:
     violations: list[invariants.Violation]
     # The failures of Docker that explain other lasting violations.
     breakdowns: list[str]
-    # The script in findings/ for each container that the test has removed.
+    # The script in tests/findings/ for each container that the test has removed.
     excuses: list[str]
     # How many container interfaces were checked.
     interfaces: int

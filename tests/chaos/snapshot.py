@@ -115,7 +115,7 @@ class HostState:
     # The names of Docker's networks.
     networks: set[str]
     # Endpoints that Docker lists although no running container has them. The daemon may keep or
-    # reclaim their resources. See findings/endpoint_outlives_its_container.sh.
+    # reclaim their resources. See tests/findings/endpoint_outlives_its_container.sh.
     stale_endpoints: list[DockerEndpoint]
     # The host's own addresses from `weave expose`.
     exposed: list[IPv4Address]
@@ -173,7 +173,7 @@ class Snapshot:
         return addresses
 
     def started_without_task(self, interface):
-        """Whether its host chose the address (findings/timed_out_attachment_is_reused.sh)."""
+        """Whether its host chose the address: tests/findings/timed_out_attachment_is_reused.sh."""
         container = interface.container
         if container.service:
             return False

@@ -873,6 +873,7 @@ impl State {
     /// Docker's request does not identify the container. A restarted one keeps its address because
     /// Docker's own allocator grants the lowest that is free, except in a swarm, where it reuses
     /// addresses as late as possible (libnetwork `ipamapi.AllocSerialPrefix`).
+    /// See `tests/findings/address_request_names_no_container.sh`.
     fn rewind(&mut self, (ring_subnet, address): AddressKey, holder: &Holder) {
         if holder.space() == AddressSpace::Global {
             return;

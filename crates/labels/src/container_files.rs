@@ -261,6 +261,7 @@ impl ContainerFiles {
 /// Docker does not store those of swarm networks. The database has the format of bbolt, which stores
 /// each value in one piece. A sandbox is a JSON object that starts with `ID` and `Cid` (moby,
 /// `libnetwork/sandbox_store.go`, `sbState`).
+/// See `tests/findings/docker_stores_no_endpoint_of_a_swarm_network.sh`.
 fn sandbox_owner(database: &[u8], sandbox: &str) -> Option<String> {
     let text = String::from_utf8_lossy(database);
     let (_, rest) = text.split_once(&format!(r#"{{"ID":"{sandbox}"#))?;

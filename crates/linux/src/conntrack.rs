@@ -125,6 +125,7 @@ impl Entry {
     ///
     /// After a reset from the server, the entry gives its translation to the client's next
     /// connection from the same port. After a regular close it does not.
+    /// See `tests/findings/dnat_outlives_reset_connection.sh`.
     pub fn can_move(&self) -> bool {
         !self.is_connection() || !self.is_answered || self.is_reset
     }

@@ -451,6 +451,7 @@ mod tests {
                 run("bridge fdb add 02:00:00:00:00:01 dev port0 master static");
                 run("bridge fdb add 02:00:00:00:00:02 dev port0 master extern_learn");
                 // A port accepts dynamic entries only once the bridge has noticed its carrier.
+                // See `tests/findings/bridge_entry_refused_to_root.sh`.
                 eventually(|| sh("ip -d link show port0").contains("state forwarding"));
                 run("bridge fdb add 02:00:00:00:00:03 dev port0 master dynamic");
                 // Skip addresses learned from the kernel's own packets.

@@ -394,6 +394,7 @@ impl Netlink {
     ///
     /// Only local senders keep to the limit. The kernel splits a larger super-frame that it
     /// forwards into single packets, which costs most of the throughput.
+    /// See `tests/findings/forwarded_gso_packet_over_the_limit.sh`.
     ///
     /// # Errors
     /// Returns `ENODEV` if the device does not exist.

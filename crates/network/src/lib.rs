@@ -49,7 +49,7 @@ const EXPOSED: &str = "`weave expose`";
 ///
 /// A leader that is elected while its plugin is disabled fails to restore the allocations of our
 /// networks, and never restores those of running tasks later
-/// (`findings/swarm_forgets_addresses_without_the_driver.sh`). Only another election does.
+/// (`tests/findings/swarm_forgets_addresses_without_the_driver.sh`). Only another election does.
 pub const RELOAD_SWARM_ALLOCATOR: &str =
     "restart Docker on the swarm leader while the plugin is enabled on all managers";
 

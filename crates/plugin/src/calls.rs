@@ -302,6 +302,7 @@ async fn wait_for_value<T: Clone>(
 /// When a connection breaks, Docker retries the call with a body that it has already consumed, and
 /// so sends nothing (moby, `pkg/plugins/client.go`, `callWithRetry`). That must not be mistaken for
 /// a request that leaves every choice, such as the subnet, to the plugin.
+/// See `tests/findings/docker_repeats_a_plugin_call_without_its_contents.sh`.
 fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, CallError> {
     if body.is_empty() {
         return Err(CallError::EmptyBody);

@@ -19,6 +19,7 @@ const TABLE: &str = "weave-policy";
 ///
 /// If any program on the machine follows nftables, the kernel holds a notification of 8 KiB for
 /// each element until the commit (`nf_tables_setelem_notify`). 100,000 endpoints would need gigabytes.
+/// See `tests/findings/nft_monitor_affects_other_namespaces.sh`.
 const ELEMENTS_PER_STEP: usize = 1024;
 
 /// The rules by port name. A port without rules is blocked.

@@ -2,7 +2,7 @@
 //!
 //! rustls rejects two kinds that Docker accepts: X.509 v1 certificates, which `openssl x509 -req`
 //! creates when no extension is requested, and a CA certificate that is itself used as the client
-//! certificate.
+//! certificate. See `tests/findings/version_1_certificates.sh`.
 
 use std::sync::Arc;
 

@@ -66,6 +66,7 @@ pub(super) fn lock_launch(store: &Store) -> io::Result<File> {
 ///
 /// Waits if Docker is currently enabling the plugin, because it is then listed as disabled for at
 /// least 0.5 s although its daemon is running.
+/// See `tests/findings/running_plugin_is_listed_as_disabled.sh`.
 pub(in crate::cli) async fn find(
     engine: &Engine,
     paths: &Paths,

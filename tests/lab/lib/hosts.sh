@@ -121,7 +121,8 @@ swarm_join() { # N
   d "$1" swarm join --token "$(d 1 swarm join-token -q worker)" $UNDERLAY.1:2377 >/dev/null
 }
 
-# Tasks are only scheduled on nodes known to have the plugin. Nodes report it every 20 seconds.
+# Tasks are only scheduled on nodes known to have the plugin. Nodes report it every 20 seconds
+# (tests/findings/swarm_learns_of_a_plugin_late.sh).
 plugin_known_to_swarm() { # N
   d 1 node inspect -f '{{range .Description.Engine.Plugins}}{{.Type}} {{.Name}}{{"\n"}}{{end}}' "host$1" | matches -i "^network.*$PLUGIN"
 }

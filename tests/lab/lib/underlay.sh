@@ -64,7 +64,7 @@ behind_nat() { # HOST N KIND-OF-MASQUERADING
   cable "$1" eth0 "10.0.$2.2/24" "router-$1" lan "10.0.$2.1/24"
   inside "$1" ip route add default via "10.0.$2.1"
   inside "router-$1" sysctl -qw net.ipv4.ip_forward=1
-  # Drop unsolicited packets, like a home router.
+  # Drop unsolicited packets, like a home router (tests/findings/nat_port_after_unsolicited_packet.sh).
   inside "router-$1" nft "add table ip n; add chain ip n p { type nat hook postrouting priority 100; }
     add rule ip n p oif wan masquerade $3
     add chain ip n i { type filter hook input priority 0; }; add rule ip n i iif wan ct state new drop"

@@ -24,6 +24,7 @@ const MAX_EVENT_BYTES: usize = 2 * MAX_LABEL_BYTES;
 
 /// Interval between pings on the [`IdleConnection`]. Engine 20.10 closes a connection after five
 /// minutes without a request (moby, `api/server/server.go`, `ReadHeaderTimeout`).
+/// See `tests/findings/engine_closes_a_quiet_connection.sh`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A stream of events.

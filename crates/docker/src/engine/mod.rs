@@ -222,6 +222,7 @@ impl Engine {
         if info.swarm.is_member() == Some(false) {
             // An Engine that begins to shut down during the request reports that it is not in a
             // swarm. It accepts no further requests, so a ping detects this case.
+            // See `tests/findings/stopping_engine_has_no_swarm.sh`.
             self.run_with_timeout("/_ping", self.ping()).await?;
         }
         Ok(info)
@@ -285,6 +286,7 @@ impl Engine {
     pub async fn tasks(&self) -> Result<Vec<Task>, EngineError> {
         // By default the Engine omits the tasks that stand for standalone containers on attachable
         // networks (moby, `daemon/cluster/tasks.go`).
+        // See `tests/findings/task_list_omits_attached_containers.sh`.
         let filter = filters("runtime", &["", "container", "attachment", "plugin"]);
         let engine = self.clone().with_timeout(LIST_TIMEOUT);
         engine.get(&format!("/tasks?filters={filter}")).await

@@ -296,6 +296,7 @@ fn state(state: &str, health: &str) -> TaskState {
 /// Pausing a container sets its health to `unhealthy` until the next check completes, without any
 /// check having failed (moby, `daemon/container/health.go`, `CloseMonitorChannel`). Swarm ignores
 /// that status, so it only counts here if the failing streak accounts for it.
+/// See `tests/findings/pause_marks_a_container_unhealthy.sh`.
 fn inspected_state(container: &ContainerDetail) -> TaskState {
     let health = &container.state.health;
     let retries = match container.config.healthcheck.retries {

@@ -47,7 +47,8 @@ clean_host 2
 follow_tutorial
 launch_down
 
-# dockerd keeps calling a removed plugin, which would delay the swarm's names by most of a minute.
+# dockerd keeps calling a removed plugin, which would delay the swarm's names by most of a minute
+# (tests/findings/engine_calls_a_removed_network_plugin.sh).
 for number in 1 2; do lab dockerd $number restart; done
 swarm_make 2
 document=$REPO/docs/guides/swarm.md

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Docker keeps listing the address of a connect that the driver has refused, although the next
-# container gets it (findings/refused_connect_keeps_its_address.sh). No name may lead there.
+# container gets it (tests/findings/refused_connect_keeps_its_address.sh). No name may lead there.
 . "$(dirname "$0")/../../lib/names.sh"
 
 mesh_up 1

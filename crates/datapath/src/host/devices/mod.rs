@@ -407,6 +407,7 @@ impl Devices {
         }
 
         // Must follow the MTU change: below 1280 bytes a device has no IPv6 settings to configure.
+        // See `tests/findings/interface_settings_that_reset.sh`.
         let alias = segment_alias(spec);
         if !bridge.up || bridge.alias != alias {
             self.in_weave
@@ -460,6 +461,7 @@ impl Devices {
 
         // Skip the FDB while a dump is in progress. Dumping a large bridge takes seconds, and doing
         // it here would block Docker's calls.
+        // See `tests/findings/bridge_entries_read_in_quadratic_time.sh`.
         let forwarding = if segment.is_dumping {
             None
         } else {

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Docker Engine 20.10.24: what is the health of a healthy container after `docker pause` and `unpause`?
 #
-# Guess: a pause suspends the checks and keeps the last result.
+# Expected: a pause suspends the checks and keeps the last result.
 #
-# Seen: `unhealthy` with a failing streak of 0, until the next check completes. No check has failed,
+# Observed: `unhealthy` with a failing streak of 0, until the next check completes. No check has failed,
 # and no `health_status` event reports the change, so a client that follows events and one that
 # inspects the container disagree.
 #
-# Needs root, Debian 12 and its package registry.
+# Requires root, Debian 12 and its package registry.
 set -euo pipefail
 
 work=$(mktemp -d)

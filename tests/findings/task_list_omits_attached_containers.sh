@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Docker Engine 20.10.24, `GET /tasks`: does it list everything that holds an address in a swarm?
 #
-# Guess: yes. Swarm represents a standalone container on an attachable network as a task.
+# Expected: yes. Swarm represents a standalone container on an attachable network as a task.
 #
-# Seen: without a filter, that task is missing from the list. It appears, with its address, only
+# Observed: without a filter, that task is missing from the list. It appears, with its address, only
 # with the filter `runtime=attachment`.
 #
-# Needs root, Debian 12 and its package registry.
+# Requires root, Debian 12 and its package registry.
 set -euo pipefail
 
 work=$(mktemp -d)
