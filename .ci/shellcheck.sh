@@ -13,3 +13,9 @@ if grep -rnE --include='*.sh' -e '-z "?\$\(' -e '\$\([^<].*\)"? != \*' -e '\| (g
   echo 'These checks pass if their command fails: use prints, omits, assert_empty or assert_omits.' >&2
   exit 1
 fi
+
+# With two definitions, the order of sourcing would decide which one a case calls.
+if grep -hoE '^[a-z_0-9]+\(\)' tests/lab/lib/*.sh | sort | uniq -d | grep .; then
+  echo 'Several files in tests/lab/lib define these functions: rename them.' >&2
+  exit 1
+fi

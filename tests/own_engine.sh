@@ -44,7 +44,8 @@ typed() { # N COMMAND
   command=${command/ alpine / weave-readme-alpine }
   (cd "$REPO" && BINARY=$WORK/weave timeout 900 bash -c "$command") || record_abort $? "host$1" "$command"
 }
-readme_hosts() { echo 1; }
+# shellcheck disable=SC2034 # readme.sh reads it.
+readme_only_host=1
 
 # Docker creates docker_gwbridge for the first container on a plugin's network, and keeps it.
 remove_fixtures() {

@@ -75,9 +75,5 @@ call() { # N METHOD JSON
   on "$1" sh -c 'curl -s --max-time 10 --unix-socket /run/docker/plugins/*/weave.sock -d "$2" "http://plugin/IpamDriver.$1"' - "$2" "$3"
 }
 
-pool_id() { # N SUBNET
-  call "$1" RequestPool "{\"AddressSpace\":\"weavelocal\",\"Pool\":\"$2\"}" | jq -r .PoolID
-}
-
 # The plugin's supervisor restarts a daemon that has crashed.
 daemon_responds() { status "$1" >/dev/null; }

@@ -2,8 +2,8 @@
 # shellcheck shell=bash
 . "$LIB/policy.sh"
 . "$LIB/readme.sh"
-# shellcheck disable=SC2034 # readme.sh reads it.
-document=$REPO/examples/README.md
+# shellcheck disable=SC2034 # readme.sh reads them.
+document=$REPO/examples/README.md readme_runner=typed_in_examples
 
 FIXED=works.weave.fixed-ip
 

@@ -127,6 +127,9 @@ plugin_known_to_swarm() { # N
   d 1 node inspect -f '{{range .Description.Engine.Plugins}}{{.Type}} {{.Name}}{{"\n"}}{{end}}' "host$1" | matches -i "^network.*$PLUGIN"
 }
 
+# Runs a command in the namespace that connects the hosts, which some cases turn into a router.
+router() { ip netns exec "weave-lab-$LAB" "$@"; } # CMD...
+
 peer_list() { # N
   local number list=()
   for ((number = 1; number <= $1; number++)); do list+=("$UNDERLAY.$number"); done

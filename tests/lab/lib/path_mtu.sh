@@ -22,7 +22,7 @@ path_network() {
   wait_for 5 d 1 exec c1 iperf3 -c "${there[2]}" -n 1K
 }
 
-inside() { on "$1" nsenter -t "${inside[$1]}" -n "${@:2}"; } # N CMD...: in the container's namespace
+in_container_on() { on "$1" nsenter -t "${inside[$1]}" -n "${@:2}"; } # N CMD...: in the container's namespace
 
 path_mtu() { report "$1" | jq '.tunnel.peers[0].mtu_bytes // 0'; } # 0: not known yet
 
@@ -89,7 +89,7 @@ change_during_transfer() { # WHAT CMD...
 ping_unfragmented() { # FROM TO 4|6 BYTES: pings with fragmentation prohibited
   local target=${there[$2]} headers=28
   if [[ $3 == 6 ]]; then target=${there6[$2]} headers=48; fi
-  inside "$1" ping "-$3" -n -c 1 -W 5 -M 'do' -s $(($4 - headers)) "$target" 2>&1
+  in_container_on "$1" ping "-$3" -n -c 1 -W 5 -M 'do' -s $(($4 - headers)) "$target" 2>&1
 }
 
 # With fragmentation prohibited, a packet of the path MTU must arrive, and one byte more must

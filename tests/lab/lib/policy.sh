@@ -56,7 +56,6 @@ assert_times_out() { # CMD... that runs clients/echo.py
   assert_eq $code 3 "exit code of the denied connection $*"
 }
 
-has_policy_table() { on "$1" ip netns exec weave nft list tables | matches weave-policy; } # N
 has_no_policy_table() { omits weave-policy on "$1" ip netns exec weave nft list tables; } # N
 
 # Unlike `weave flows`, this makes no further container count its flows.
@@ -75,7 +74,7 @@ spoofed_packets() { # N
 
 # Runs a command of examples/README.md. Debian's Compose 1.29 cannot recreate containers on later
 # engines, and the current one does not support 20.10.
-typed() { # N COMMAND
+typed_in_examples() { # N COMMAND
   local compose=/opt/weave-net-tools/conda/bin/docker-compose
   [[ $(d "$1" version -f '{{.Server.Version}}') != 20.* ]] || compose=docker-compose
   local command=${2/docker compose/$compose}

@@ -77,17 +77,17 @@ production_up() {
 }
 
 # Runs a command of the guide. A host cannot enter another, so each side of an `ssh` runs from here.
-typed() { # N COMMAND
+typed_in_production() { # N COMMAND
   local command=${2//docker compose/$TOOLS/conda/bin/docker-compose}
   local substitution='\$\(ssh host([0-9]) ([^)]*)\)' pipe='^(.*) \| ssh host([0-9]) (.*)$'
   if [[ $command =~ $pipe ]]; then
     local parts=("${BASH_REMATCH[@]}")
-    typed "$1" "${parts[1]}" | typed "${parts[2]}" "${parts[3]}"
+    typed_in_production "$1" "${parts[1]}" | typed_in_production "${parts[2]}" "${parts[3]}"
     return
   fi
   if [[ $command =~ $substitution ]]; then
-    command=${command/"${BASH_REMATCH[0]}"/$(typed "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}")}
+    command=${command/"${BASH_REMATCH[0]}"/$(typed_in_production "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}")}
   fi
   on "$1" bash -c "cd /run/examples/production; PATH='$BUNDLE/rootfs':\$PATH; $command"
 }
-readme_hosts() { if [[ $1 == every-node ]]; then echo 1 2 3; else echo "${1#host}"; fi; } # PROMPT
+readme_runner=typed_in_production readme_nodes='1 2 3'

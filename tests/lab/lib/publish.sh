@@ -8,9 +8,8 @@ CLIENT=203.0.113.7 CLIENT6=2001:db8::7
 # The timeout of an attempt that must succeed, in seconds. It leaves room for a busy machine, but not
 # for TCP to retransmit through an outage.
 STABLE_WAIT=5
-SWITCH=weave-lab-$LAB OUTSIDE=weave-lab-$LAB-outside
+OUTSIDE=weave-lab-$LAB-outside
 
-router() { ip netns exec "$SWITCH" "$@"; }
 outside() { ip netns exec "$OUTSIDE" "$@"; }
 
 # Adds a client behind the lab's switch, which becomes a router. Host N also gets fd77::N.

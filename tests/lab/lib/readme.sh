@@ -1,8 +1,12 @@
-# Runs the commands in README.md, or another `document`, verbatim. The caller must define
-# `typed N COMMAND`, which runs a command on host N.
+# Runs the commands in README.md, or another `document`, verbatim.
 # shellcheck shell=bash
 
+# Callers change these after they have sourced this file.
 document=$REPO/README.md
+# The function that runs a command on host N. By default, the case must define `typed N COMMAND`.
+readme_runner=typed
+# The hosts for the prompts `every-node` and `worker`, and a host that answers to all prompts instead.
+readme_nodes='1 2' readme_workers=2 readme_only_host=
 
 # The line of the real nginx's default page that the documents show. The stand-in serves it too.
 NGINX_TITLE='<title>Welcome to nginx!</title>'
@@ -46,7 +50,14 @@ readme_commands() { # HEADING
 }
 
 readme_hosts() { # PROMPT
-  case $1 in every-node) echo 1 2 ;; manager) echo 1 ;; worker) echo 2 ;; host*) echo "${1#host}" ;; *) fail "unknown prompt: $1" ;; esac
+  [[ -z $readme_only_host ]] || { echo "$readme_only_host"; return; }
+  case $1 in
+    every-node) echo "$readme_nodes" ;;
+    manager) echo 1 ;;
+    worker) echo "$readme_workers" ;;
+    host*) echo "${1#host}" ;;
+    *) fail "unknown prompt: $1" ;;
+  esac
 }
 
 readme_follow() { # HEADING: runs the section and prints the last command's output
@@ -54,7 +65,7 @@ readme_follow() { # HEADING: runs the section and prints the last command's outp
   while IFS=$'\t' read -r prompt command; do
     for number in $(readme_hosts "$prompt"); do
       printf 'host%s# %s\n' "$number" "$command" >&2
-      output=$(typed "$number" "$command" </dev/null) || fail "host$number# $command"
+      output=$("$readme_runner" "$number" "$command" </dev/null) || fail "host$number# $command"
     done
   done < <(readme_commands "$1")
   echo "$output"
@@ -67,7 +78,7 @@ follow_quick_start() {
   while IFS=$'\t' read -r prompt command; do
     number=$(readme_hosts "$prompt") code=0
     printf '%s# %s\n' "$prompt" "$command"
-    output=$(typed "$number" "$command" </dev/null 2>&1) || code=$?
+    output=$("$readme_runner" "$number" "$command" </dev/null 2>&1) || code=$?
     echo "$output"
 
     case $command in
@@ -80,4 +91,4 @@ follow_quick_start() {
   done < <(readme_commands 'Try it')
   assert_eq $checked 2 'results checked'
 }
-shop_resolves() { [[ -n $(typed 2 'weave dns-lookup shop') ]]; }
+shop_resolves() { [[ -n $("$readme_runner" 2 'weave dns-lookup shop') ]]; }

@@ -48,6 +48,7 @@ rules() { # N CONTAINER VIP
   inside "$1" "$2" nft list map ip weave "tasks-$3" | grep -oE ' : [0-9.]+' | cut -d' ' -f3
 }
 
+# wait_for_rules calls these two by name.
 rules_with() { rules "$1" "$2" "$3" | matches -xF "$4"; }
 # The last task takes the map with it, so this cannot tell an absent map from an error by listing it.
 rules_without() { omits " : ${4//./\\.}\\b" inside "$1" "$2" nft list ruleset; }

@@ -1,8 +1,6 @@
 # Further links between the lab's hosts. The lab's switch becomes their router. Source after hosts.sh.
 # shellcheck shell=bash
 
-router() { ip netns exec "weave-lab-$LAB" "$@"; }
-
 sites_up() { # N
   lab_up "$1"
   router sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1

@@ -26,7 +26,8 @@ underlay_down() {
   processes=() daemon_pids=()
 }
 
-inside() { ip netns exec "under-$LAB-$1" "${@:2}" || record_abort $? "$@"; } # HOST CMD...
+# Runs a command in a namespace that `place` has created.
+in_place() { ip netns exec "under-$LAB-$1" "${@:2}" || record_abort $? "$@"; } # HOST CMD...
 
 background() { # HOST CMD...: a process that ends with the case
   ip netns exec "under-$LAB-$1" "${@:2}" >"$STATE/background" 2>&1 &
@@ -35,15 +36,15 @@ background() { # HOST CMD...: a process that ends with the case
 
 place() { # HOST: a namespace
   ip netns add "under-$LAB-$1"
-  inside "$1" ip link set lo up
+  in_place "$1" ip link set lo up
 }
 
 cable() { # HOST INTERFACE ADDRESS/BITS HOST INTERFACE [ADDRESS/BITS]
   ip link add "$2" netns "under-$LAB-$1" type veth peer name "$5" netns "under-$LAB-$4"
-  inside "$1" ip addr add "$3" dev "$2"
-  [[ -z ${6:-} ]] || inside "$4" ip addr add "$6" dev "$5"
-  inside "$1" ip link set dev "$2" up
-  inside "$4" ip link set dev "$5" up
+  in_place "$1" ip addr add "$3" dev "$2"
+  [[ -z ${6:-} ]] || in_place "$4" ip addr add "$6" dev "$5"
+  in_place "$1" ip link set dev "$2" up
+  in_place "$4" ip link set dev "$5" up
 }
 
 # Creates hosts a and b at 100.64.0.1 and .2. Their veth peers in `middle` are named a and b.
@@ -62,19 +63,19 @@ behind_nat() { # HOST N KIND-OF-MASQUERADING
   place "router-$1"
   cable "router-$1" wan "198.51.100.$2/24" middle "$1"
   cable "$1" eth0 "10.0.$2.2/24" "router-$1" lan "10.0.$2.1/24"
-  inside "$1" ip route add default via "10.0.$2.1"
-  inside "router-$1" sysctl -qw net.ipv4.ip_forward=1
+  in_place "$1" ip route add default via "10.0.$2.1"
+  in_place "router-$1" sysctl -qw net.ipv4.ip_forward=1
   # Drop unsolicited packets, like a home router (tests/findings/nat_port_after_unsolicited_packet.sh).
-  inside "router-$1" nft "add table ip n; add chain ip n p { type nat hook postrouting priority 100; }
+  in_place "router-$1" nft "add table ip n; add chain ip n p { type nat hook postrouting priority 100; }
     add rule ip n p oif wan masquerade $3
     add chain ip n i { type filter hook input priority 0; }; add rule ip n i iif wan ct state new drop"
 }
 
 bridged() { # INTERFACE...: in `middle`
   local interface
-  inside middle ip link add way type bridge
-  inside middle ip link set way up
-  for interface in "$@"; do inside middle ip link set dev "$interface" master way; done
+  in_place middle ip link add way type bridge
+  in_place middle ip link set way up
+  for interface in "$@"; do in_place middle ip link set dev "$interface" master way; done
 }
 
 # Starts a daemon on each host, with ADDRESSES as peers and the given settings.
@@ -88,17 +89,17 @@ daemons() { # HOSTS ADDRESSES [K=V...]
   done
 }
 
-daemon() { inside "$1" env "WEAVE_HOST_ROOT=$STATE/$1" timeout 60 "$BUNDLE/rootfs/weave" "${@:2}"; } # HOST ARGS...
+daemon() { in_place "$1" env "WEAVE_HOST_ROOT=$STATE/$1" timeout 60 "$BUNDLE/rootfs/weave" "${@:2}"; } # HOST ARGS...
 
 expose() { # HOST ADDRESS/BITS: on the network
   wait_for 20 daemon "$1" expose "$2"
 }
 
 # Prints the transport from host a to another host, and the reason for it.
-transport_to() { inside a curl -sf --max-time 5 http://127.0.0.1:6782/report | jq -r ".transports[] | select(.nickname == \"$1\") | .transport + \" \" + .reason"; }
+transport_to() { in_place a curl -sf --max-time 5 http://127.0.0.1:6782/report | jq -r ".transports[] | select(.nickname == \"$1\") | .transport + \" \" + .reason"; }
 takes() { [[ $(transport_to "$1") == "$2"* ]]; } # HOST TRANSPORT REASON
 
-pings() { inside a ping -n -c 1 -W 2 "$@" >/dev/null; }
+pings() { in_place a ping -n -c 1 -W 2 "$@" >/dev/null; }
 
 # Checks small packets, large packets and streams in both directions between hosts a and b.
 assert_traffic_passes() { # ADDRESS-OF-B
@@ -109,6 +110,6 @@ assert_traffic_passes() { # ADDRESS-OF-B
   wait_for 20 pings -s 8000 -M dont "$1"
   background b iperf3 -s
   for way in '' -R; do
-    wait_for 40 inside a timeout 15 iperf3 -c "$1" -n 1M $way
+    wait_for 40 in_place a timeout 15 iperf3 -c "$1" -n 1M $way
   done
 }

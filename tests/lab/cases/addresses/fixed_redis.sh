@@ -24,7 +24,7 @@ sed "/labels:/d; /$FIXED/d" "$WORK/examples/fixed-ip/redis.yaml" >"$WORK/example
 trap 'rm -rf "$WORK/data"' EXIT
 for stack in redis control; do
   mkdir -p "$WORK/data/$stack"
-  typed 1 "DATA=$WORK/data/$stack docker stack deploy --resolve-image never -c fixed-ip/$stack.yaml $stack"
+  typed_in_examples 1 "DATA=$WORK/data/$stack docker stack deploy --resolve-image never -c fixed-ip/$stack.yaml $stack"
 done
 for stack in redis control; do wait_for 60 all_say $stack PONG ping; done
 readme_follow 'Form the cluster' >/dev/null

@@ -30,7 +30,7 @@ networks:
     ipam: {driver: "$PLUGIN", config: [{subnet: 10.91.0.0/16}]}
 END
 for number in 1 2; do
-  typed $number 'docker compose up -d'
+  typed_in_examples $number 'docker compose up -d'
   wait_for 10 connects $number shop-app-1 TCP4:api.example:7000
   assert_prohibited $number shop-app-1 TCP:$EVIL:7000
   assert_unknown $number shop-app-1 x.evil.example

@@ -76,20 +76,20 @@ done
 
 scenario 'external changes to the interface are reverted'
 # A renamed interface is assumed to be deliberate: it is left alone and reported in the status.
-inside() { on 1 nsenter -t "$(container_pid 1 c1)" -n "$@"; }
+in_c1() { on 1 nsenter -t "$(container_pid 1 c1)" -n "$@"; }
 has_all() {
-  reaches 2 c2 "$default1" && [[ $(inside ip route) == *"224.0.0.0/4 dev ethwe"* ]]
+  reaches 2 c2 "$default1" && [[ $(in_c1 ip route) == *"224.0.0.0/4 dev ethwe"* ]]
 }
 for taken in 'addr flush dev ethwe' 'route del 224.0.0.0/4' 'link set ethwe down' 'link del ethwe'; do
-  inside ip $taken
+  in_c1 ip $taken
   wait_for 30 has_all
 done
 log_contains 1 'restored `weave attach` configuration'
-inside ip link set ethwe down
+in_c1 ip link set ethwe down
 assert_eq "$(weave 1 attach c1)" "$default1" 'the address attached again'
 reaches 2 c2 "$default1"
-inside ip link set ethwe down
-inside ip link set ethwe name mine up
+in_c1 ip link set ethwe down
+in_c1 ip link set ethwe name mine up
 named() { weave 1 status | matches 'interface ethwe'; }
 wait_for 30 named
 assert_eq "$(weave 1 attach c1)" "$default1" 'the address attached again'

@@ -5,7 +5,6 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"
 
-router() { ip netns exec "weave-lab-$LAB" "$@"; }
 requests=$WORK/requests
 
 visit() { # TIMEOUT N...: starts to request the site from these hosts
@@ -18,7 +17,7 @@ visit() { # TIMEOUT N...: starts to request the site from these hosts
 }
 leave() { touch "$WORK/stop"; wait $visitor; }
 
-assert_nothing_lost() { # WHAT
+assert_all_served() { # WHAT
   pause $STABLE_SECONDS
   leave
   assert_empty awk '$2 != "ok" && ++lost <= 10' "$requests"
@@ -57,18 +56,18 @@ assert_exit 4 denied weave 2 trace shop/api $UNDERLAY.254:443
 
 scenario 'an unhealthy version is not deployed'
 visit 60 1 2 3
-typed 2 "echo 'CMD sleep 600' >>shop/Dockerfile"
+typed_in_production 2 "echo 'CMD sleep 600' >>shop/Dockerfile"
 assert_refused 'is unhealthy' readme_follow 'Deploy a new version'
 readme_follow 'Undo a failed deployment' >/dev/null
-typed 2 "sed -i '\$d' shop/Dockerfile"
-assert_nothing_lost 'a failed deployment'
+typed_in_production 2 "sed -i '\$d' shop/Dockerfile"
+assert_all_served 'a failed deployment'
 
 scenario 'a deployment with two replicas'
 visit 60 1 2 3
 readme_follow 'Deploy a new version' >/dev/null
-(readme_hosts() { echo 3; }; readme_follow 'Deploy a new version' >/dev/null)
+readme_only_host=3 readme_follow 'Deploy a new version' >/dev/null
 wait_for 10 is_served_by 2 2
-assert_nothing_lost 'a deployment with two replicas'
+assert_all_served 'a deployment with two replicas'
 
 scenario 'a host is added, and another is retired'
 visit 60 1 2
@@ -76,7 +75,7 @@ readme_follow 'Add a host' >/dev/null
 wait_for 10 is_served_by 2 3
 readme_follow 'Retire a host' >/dev/null
 wait_for 10 is_served_by 2 2
-assert_nothing_lost 'adding and retiring a host'
+assert_all_served 'adding and retiring a host'
 assert_healthy 1 2 4
 wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' targets
 
@@ -94,7 +93,7 @@ visit 60 1 2
 sed 's/shop:2/shop:3/; s/VERSION=2/VERSION=3/' "$document" >"$WORK/guide.md"
 document=$WORK/guide.md readme_follow 'Deploy a new version' >/dev/null
 wait_for 10 is_served_by 3 1
-assert_nothing_lost 'a deployment with one replica'
+assert_all_served 'a deployment with one replica'
 
 scenario 'the database moves with its data'
 router ip link set host4 master br0

@@ -17,7 +17,7 @@ for number in 1 2 3; do wait_for 20 uses_transport $number $((number % 3 + 1)) v
 
 declare -A pids
 for name in 1:clear 1:secret 1:flooded 2:clear 2:secret 3:clear; do pids[$name]=$(container_pid "${name%:*}" "${name#*:}"); done
-inside() { on "$1" nsenter -t "${pids[$1:$2]}" -n "${@:3}"; } # N CONTAINER CMD...
+in_netns_of() { on "$1" nsenter -t "${pids[$1:$2]}" -n "${@:3}"; } # N CONTAINER CMD...
 
 # Counts the datagrams that arrive from host 1 by their size, which no probe has.
 for number in 2 3; do
@@ -33,7 +33,7 @@ packets() { on "$1" nft list counter ip count large | awk '$1 == "packets" {prin
 send() { # CONTAINER GROUP
   local to=UDP4-DATAGRAM:$2:5000
   [[ $2 != *:* ]] || to="UDP6-DATAGRAM:[$2]:5000,so-bindtodevice=eth0"
-  printf '%777s' '' | inside 1 "$1" socat -u - "$to"
+  printf '%777s' '' | in_netns_of 1 "$1" socat -u - "$to"
 }
 
 listen() { # N CONTAINER GROUP

@@ -36,7 +36,7 @@ networks:
   default:
     driver: $PLUGIN
 YAML
-compose() { typed "$1" "docker compose -p shop ${*:2}"; } # N ARGS...
+compose() { typed_in_examples "$1" "docker compose -p shop ${*:2}"; } # N ARGS...
 compose 1 up -d
 network 2 shop_default
 for number in 1 2; do wait_for 10 has_warning $number network-split 'network shop_default is separate'; done

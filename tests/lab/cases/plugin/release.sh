@@ -77,7 +77,7 @@ dpkg-query --status iproute2 | grep -E '^(Package|Status|Version|Architecture|Ma
   on 1 sh -c 'cat >/var/lib/dpkg/status'
 
 typed() { on "$1" bash -c "cd '$release'; ${2//amd64/$arch}"; } # N COMMAND
-readme_hosts() { echo 1; }
+readme_only_host=1
 container_has_network() { assert_contains "$(d 1 run --rm --net=weave lab /usr/bin/ip -4 addr)" 'inet 10.'; }
 
 scenario 'installation starts nothing'

@@ -3,7 +3,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
 . "$LIB/readme.sh"
-document=$REPO/examples/README.md
+document=$REPO/examples/README.md readme_runner=typed_in_examples
 
 cp -rT "$REPO/examples" "$WORK/examples"
 # Compose 1 does not set this.

@@ -5,7 +5,7 @@
 . "$LIB/policy.sh"
 export COMPARE_TRACE=1
 . "$LIB/readme.sh"
-document=$REPO/examples/README.md
+document=$REPO/examples/README.md readme_runner=typed_in_examples
 
 is_enforced() {
   [[ $(for number in 1 2; do value $number '{{range .policy.protected}}{{.mode}} {{end}}'; done | xargs) == 'enforce enforce enforce' ]]

@@ -43,11 +43,11 @@ common_states() {
 mesh_up 3 "${SETTINGS[@]}"
 for number in 1 2 3; do network $number web "${NETWORK[@]}" --ipam-driver "$PLUGIN"; done
 run 1 client web
-site() { # N NAME [ARGS...]
+start_site() { # N NAME [ARGS...]
   d "$1" run -d --name "$2" --network web --label site.listed=true --label works.weave.publish=8080:80 --stop-timeout 600 \
     --label com.docker.compose.project=shop --label com.docker.compose.service=site "${HEALTH[@]}" "${@:3}" lab answer 600 >/dev/null
 }
-for number in 2 3; do site $number "site$number" --network-alias site; done
+for number in 2 3; do start_site $number "site$number" --network-alias site; done
 
 ways=(name port catalog status)
 common_states
@@ -69,7 +69,7 @@ drop_udp -D
 all_give 2
 
 scenario 'a job of docker compose run is no replica'
-site 3 job --label com.docker.compose.oneoff=True
+start_site 3 job --label com.docker.compose.oneoff=True
 wait_for 20 prints healthy d 3 inspect -f '{{.State.Health.Status}}' job
 pause $STABLE_SECONDS
 all_give 2

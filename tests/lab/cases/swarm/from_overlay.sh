@@ -3,7 +3,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
 . "$LIB/readme.sh"
-document=$REPO/docs/guides/from-overlay.md
+document=$REPO/docs/guides/from-overlay.md readme_runner=typed_in_examples
 template=image
 
 stack=$WORK/examples/stack.yaml
@@ -41,7 +41,7 @@ follow() { # HEADING [PATTERN]
     if [[ $command == old=* ]]; then
       variables=$command
     else
-      typed 1 "set -e; $variables; $command" </dev/null >/dev/null || fail "manager# $command"
+      typed_in_examples 1 "set -e; $variables; $command" </dev/null >/dev/null || fail "manager# $command"
     fi
   done < <(readme_commands "$1" | cut -f2 | grep -e "${2:-.}")
 }
@@ -84,7 +84,7 @@ SH
 lab_up 2
 swarm_make 2
 write_stack
-typed 1 'docker stack deploy -c stack.yaml shop'
+typed_in_examples 1 'docker stack deploy -c stack.yaml shop'
 recovers 60 is_serving
 truncate -s 0 "$calls"/{proxy,web,api}
 
@@ -107,4 +107,4 @@ assert_moved_to shop_default
 scenario 'the overlay belongs to the stack again, and Weave Net can be removed'
 assert_contains "$(d 1 stack rm shop 2>&1)" 'Removing network shop_default'
 for number in 1 2; do wait_for 30 prints '' d $number ps -q; done
-for number in 2 1; do typed $number 'weave reset --yes'; done
+for number in 2 1; do typed_in_examples $number 'weave reset --yes'; done

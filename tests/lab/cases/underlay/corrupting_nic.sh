@@ -5,7 +5,7 @@
 
 two_hosts
 for host in a b; do
-  inside $host ethtool -K eth0 tso off gso off tx-udp-segmentation off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off >/dev/null
+  in_place $host ethtool -K eth0 tso off gso off tx-udp-segmentation off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off >/dev/null
 done
 background middle python3 "$LIB/../host/corrupting_nic.py" a b
 daemons 'a b' '100.64.0.1 100.64.0.2'

@@ -8,15 +8,15 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   for host in middle a b; do place $host; done
   cable a eth0 192.0.2.2/25 middle a 192.0.2.1/25
   cable b eth0 192.0.2.130/25 middle b 192.0.2.129/25
-  inside a ip link set eth0 mtu 9001
-  inside middle ip link set dev a mtu 9001
-  inside a ip route add default via 192.0.2.1
-  inside b ip route add default via 192.0.2.129
-  inside middle sysctl -qw net.ipv4.ip_forward=1
-  inside middle nft 'add table ip f; add chain ip f o { type filter hook output priority 0; }; add rule ip f o icmp type destination-unreachable drop'
+  in_place a ip link set eth0 mtu 9001
+  in_place middle ip link set dev a mtu 9001
+  in_place a ip route add default via 192.0.2.1
+  in_place b ip route add default via 192.0.2.129
+  in_place middle sysctl -qw net.ipv4.ip_forward=1
+  in_place middle nft 'add table ip f; add chain ip f o { type filter hook output priority 0; }; add rule ip f o icmp type destination-unreachable drop'
   daemons 'a b' '192.0.2.2 192.0.2.130' $settings
   expose a 10.40.0.1/16
-  mtu=$(inside a cat /sys/class/net/vethweave/mtu)
+  mtu=$(in_place a cat /sys/class/net/vethweave/mtu)
   ((mtu > 8900)) || fail "host a has an MTU of $mtu on the network"
   expose b 10.40.0.2/16
   assert_traffic_passes 10.40.0.2

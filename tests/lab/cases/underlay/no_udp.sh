@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
-drop_udp() { inside middle nft 'add table bridge t; add chain bridge t f { type filter hook forward priority 0; }; add rule bridge t f ip protocol udp drop'; }
+drop_udp() { in_place middle nft 'add table bridge t; add chain bridge t f { type filter hook forward priority 0; }; add rule bridge t f ip protocol udp drop'; }
 
 for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   two_hosts
@@ -15,10 +15,10 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   expose b 10.40.0.2/16
   wait_for 20 takes b 'tunnel UDP is blocked; the tunnel uses TCP 6783'
   assert_traffic_passes 10.40.0.2
-  inside middle nft delete table bridge t
+  in_place middle nft delete table bridge t
   if [[ -z $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel a password is set'; fi
   # A stream survives UDP being blocked again.
-  inside a timeout 180 iperf3 -c 10.40.0.2 -b 50M -t 40 --json >"$STATE/stream" &
+  in_place a timeout 180 iperf3 -c 10.40.0.2 -b 50M -t 40 --json >"$STATE/stream" &
   stream=$!
   sleep 2 # into the stream
   drop_udp

@@ -4,8 +4,8 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
-reaches_from() { inside "$1" ping -n -c 1 -W 2 "$2" >/dev/null; } # HOST ADDRESS
-is_cut_off() { { inside t ping -n -c 5 -i 0.2 -W 2 "$1" || true; } | matches ' 0 received'; } # ADDRESS
+reaches_from() { in_place "$1" ping -n -c 1 -W 2 "$2" >/dev/null; } # HOST ADDRESS
+is_cut_off() { { in_place t ping -n -c 5 -i 0.2 -W 2 "$1" || true; } | matches ' 0 received'; } # ADDRESS
 has_lost() { daemon a status peers | matches -E "^$1 +[0-9a-f]+ +no"; } # HOST
 is_refused() { daemon t status connections | matches 'this host was removed from the mesh'; }
 
@@ -25,12 +25,12 @@ expose t 10.40.0.3/16
 wait_for 60 takes t 'tunnel traffic is relayed via c'
 for address in 10.40.0.1 10.40.0.2; do wait_for 30 reaches_from t $address; done
 
-inside middle ip link set dev b down
+in_place middle ip link set dev b down
 wait_for 20 has_lost b
 assert_contains "$(daemon a remove --yes --all-except b c)" 'admit removed hosts until then: b'
 wait_for 10 is_cut_off 10.40.0.1
 wait_for 15 is_refused
 
-inside middle ip link set dev b up
+in_place middle ip link set dev b up
 wait_for 60 reaches_from a 10.40.0.2
 is_cut_off 10.40.0.2 || fail "the removed host reaches the member that was offline"

@@ -6,8 +6,8 @@
 for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   two_hosts
   for host in a b; do
-    inside $host ip link set eth0 mtu 1280
-    inside middle ip link set dev $host mtu 1280
+    in_place $host ip link set eth0 mtu 1280
+    in_place middle ip link set dev $host mtu 1280
   done
   bridged a b
   daemons 'a b' '100.64.0.1 100.64.0.2' $settings

@@ -7,7 +7,7 @@
 . "$LIB/vpn.sh"
 
 document=$REPO/docs/guides/vpn.md
-readme_hosts() { case $1 in manager) echo 1 ;; worker) echo 2 3 ;; *) echo 1 2 3 ;; esac; }
+readme_nodes='1 2 3' readme_workers='2 3'
 typed() { # N COMMAND
   local command=${2/$VPN.2/$VPN.$1}
   [[ $command != *TOKEN* ]] || command=${command/TOKEN/$(d 1 swarm join-token -q worker)}
