@@ -3,12 +3,11 @@
 # machine's packages or apt lists.
 set -euo pipefail
 
-# 28, 26, 20.10, current (Docker's latest release), native (the installed engine) or a directory. The
-# default is the newest that Debian packages.
+# 28, 26, 20.10, current (Docker's latest release), native (the installed engine) or a directory.
 ENGINE=${1:-28}
 CACHE=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}
 
-native_version() { dockerd --version 2>/dev/null | sed -n 's/^Docker version \([0-9.]*\).*/\1/p'; }
+version_of() { "$1" --version | sed -n 's/^Docker version \([0-9.]*\).*/\1/p'; } # DOCKERD
 
 # Each Debian release ships a different engine version.
 suite_of() {
@@ -36,7 +35,7 @@ if [[ $ENGINE == */* ]]; then
   realpath "$ENGINE"
   exit 0
 fi
-if [[ $ENGINE == native || $(native_version) == "$ENGINE".* ]]; then
+if [[ $ENGINE == native || $(version_of dockerd 2>/dev/null) == "$ENGINE".* ]]; then
   command -v dockerd >/dev/null || { echo "no dockerd on this machine: run 'make test-deps'" >&2; exit 1; }
   exit 0
 fi
@@ -54,4 +53,12 @@ fi
 suite=$(suite_of "$ENGINE")
 # Their runc needs a newer libc than bookworm has. The installed runc works with every engine.
 [[ -x $into/usr/sbin/dockerd ]] || "$(dirname "$0")/unpack.sh" "$suite" "$into" docker.io containerd
+
+# The version in sid moves on, and results must not be reported for an engine that was never run.
+version=$(version_of "$into/usr/sbin/dockerd")
+if [[ $version != "$ENGINE".* ]]; then
+  rm -rf "${into:?}"
+  echo "engine $ENGINE: Debian $suite now ships Engine $version. Update suite_of in $0, or set ENGINE to a folder with Engine $ENGINE" >&2
+  exit 1
+fi
 echo "$into/usr/sbin:$into/usr/bin"
