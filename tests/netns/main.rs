@@ -842,8 +842,8 @@ async fn attach_does_not_wait_for_the_fdb_dump_after_a_restart() {
 
 /// Prints the latency of attaching, detaching and updating the forwarding table.
 #[tokio::test]
-#[ignore = "needs root"]
-async fn measure_attach_latency() {
+#[ignore = "benchmark; needs root"]
+async fn manual_attach_latency() {
     let (lab, web) = (Lab::new(1), segment("web", 114));
     lab.ensure(&web).await;
     let datapath = &lab.hosts[0].datapath;
