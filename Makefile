@@ -108,7 +108,8 @@ check: ## check formatting, golden files, lints, documentation, dependencies and
 	@$(PART) clippy nice cargo clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" nice cargo doc --locked --no-deps
 	@$(PART) 'index of findings' sh -c '.ci/findings_index.sh | diff tests/findings/README.md - || { echo "run: make findings-index"; exit 1; }'
-	@hash cargo-deny actionlint || { echo "run: make test-deps" >&2; exit 1; }
+	@hash cargo-deny actionlint ruff || { echo "run: make test-deps" >&2; exit 1; }
+	@$(PART) ruff ruff check --no-cache
 	@$(PART) 'licences, bans and sources of dependencies' .ci/dependencies.sh
 	@$(PART) workflows actionlint .github/workflows/*.yml
 

@@ -23,7 +23,7 @@ for_tests=(
 )
 # Tools that Debian does not package are installed here.
 tools=/opt/weave-net-tools
-from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0 cargo-nextest=0.9.132)
+from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0 cargo-nextest=0.9.132 ruff=0.16.9)
 # These stay out of PATH, where Debian's Compose 1.29 serves the oldest engine.
 for_cases=(docker-compose=5.5.1 etcd=3.4.16 traefik=3.7.1)
 case ${1:-} in
