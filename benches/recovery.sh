@@ -116,7 +116,7 @@ encrypted_pauses() { # BINARY
 }
 
 # These are "immediate" and "about 5 s" in docs/development/internals.md, "within a second" in the guide to names,
-# and the ten seconds of SECURITY.md. All include the time that the polling commands take.
+# and the ten seconds of the threat model. All include the time that the polling commands take.
 promises() {
   lab down
   mesh_up 3

@@ -32,6 +32,7 @@ const PAGES: &[(&str, &str)] = &[
     ("limits", include_str!("../docs/reference/limits.md")),
     ("settings", include_str!("../docs/reference/settings.md")),
     ("status", include_str!("../docs/reference/status.md")),
+    ("threat-model", include_str!("../docs/reference/threat-model.md")),
 ];
 
 /// Returns the text of a topic, or `None` if there is no such topic.
