@@ -93,7 +93,8 @@ def run(arguments):
     saved, failed = results.read(raw), []
 
     def render():
-        (directory / "RESULTS.md").write_text(report.markdown(saved))
+        page = directory / "RESULTS.md"
+        page.write_text(report.markdown(saved) + report.other_benchmarks(page))
         (directory / "RESULTS.svg").write_text(chart.svg(saved))
 
     def publish(name, measured):

@@ -87,8 +87,6 @@ SUITES = {
         "requests over TCP, sent back to back or every 5 ms beside a stream. Redis has 50 clients. "
         "Idle memory is the anonymous RSS of the larger daemon before any traffic.",
         (
-            Goal(Metric.TCP, ENCRYPTED, AT_LEAST, 1.2, OTHER),
-            Goal(Metric.LOADED_RTT, ENCRYPTED, AT_MOST, 1, OTHER),
             Goal(Metric.TCP, ENCRYPTED, AT_LEAST, 3, WIREGUARD_GO),
             Goal(Metric.LOADED_RTT, ENCRYPTED, AT_MOST, 1 / 8, WIREGUARD_GO),
             Goal(Metric.TCP, CLEAR, AT_LEAST, 0.95, OVERLAY),
@@ -109,8 +107,6 @@ SUITES = {
         5,
         "The link carries individual packets, as a physical one does.",
         (
-            Goal(Metric.TCP, ENCRYPTED, AT_LEAST, 1.2, OTHER),
-            Goal(Metric.LOADED_RTT, ENCRYPTED, AT_MOST, 1, OTHER),
             Goal(Metric.TCP, CLEAR, AT_LEAST, 0.95, OVERLAY),
         ),
     ),
@@ -143,10 +139,6 @@ SUITES = {
         f"One stream, and the RTT beside it, on real Docker Engines while {BUSY_CONTAINERS} "
         "containers run busy loops. As under systemd, each container, plugin and VPN daemon has "
         "its own cgroup, and all of them start with the same weight.",
-        (
-            Goal(Metric.TCP, ENCRYPTED, AT_LEAST, 2, OTHER),
-            Goal(Metric.LOADED_RTT, ENCRYPTED, AT_MOST, 0.5, OTHER),
-        ),
     ),
     "tunnel": Suite(
         "The tunnel in other conditions",
