@@ -49,6 +49,15 @@ readme_commands() { # HEADING
     sed -E -e 's/^([a-z0-9-]+)# +/\1\t/' -e '/\t/!s/^/every-node\t/'
 }
 
+# Prints the output that a section shows for a command.
+readme_output() { # HEADING COMMAND
+  awk -v heading="$1" -v command="$2" '
+    /^```/ { fence = !fence; shown = 0; next }
+    !fence && /^#/ { inside = substr($0, index($0, " ") + 1) == heading; next }
+    sub(/^[a-z0-9-]+# /, "") { shown = inside && $0 == command; next }
+    shown' "$document"
+}
+
 readme_hosts() { # PROMPT
   [[ -z $readme_only_host ]] || { echo "$readme_only_host"; return; }
   case $1 in

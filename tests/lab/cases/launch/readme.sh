@@ -15,14 +15,31 @@ typed() { # N COMMAND
   on "$1" env PATH="$PATH:/usr/local/bin" no_proxy='*' bash -c "cd '$FOLDER'; $2"
 }
 
+has_flow_of() { typed 2 'weave flows' | matches -E "^$1 +db +6379/tcp +denied"; } # CLIENT
+
+# Masks what differs from run to run, and with it the width of the columns.
+comparable_status() {
+  sed -E -e 's/(Version:) .*, up .*/\1 VERSION/' -e 's/\([0-9a-f]{10}\)/(ID)/' \
+    -e 's/[0-9.]+ +[0-9.]+ [^ ]*s +[0-9.]+ %$/ADDRESS RTT LOSS/' -e 's/ +/ /g'
+}
+
+# Whether host 1 prints the status that a section of the document shows, up to its `...`.
+has_status_of() { # HEADING
+  local shown actual
+  shown=$(readme_output "$1" 'weave status' | sed '/^\.\.\.$/,$d' | comparable_status)
+  actual=$(typed 1 'weave status' | comparable_status)
+  [[ $actual == "${shown:?}"* ]] || { diff <(echo "$shown") <(echo "$actual"); return 1; }
+}
+
 # A script types faster than a user, and than names and ports spread on a busy machine, so the
 # commands that only observe are retried.
 follow_tutorial() {
   local document=$REPO/docs/guides/tutorial.md request allowed
-  local -a denied
+  local -a denied outage
   request=$(readme_commands 'Use the published port' | cut -f2)
   allowed=$(readme_commands 'Check the policy' | cut -f2)
   mapfile -t denied < <(readme_commands 'Try another client' | cut -f2)
+  mapfile -t outage < <(readme_commands 'Cause an outage' | cut -f2)
 
   d 2 create --name redis-stand-in lab socat TCP-LISTEN:6379,fork,reuseaddr PIPE >/dev/null
   d 2 commit redis-stand-in redis:7-alpine >/dev/null
@@ -35,6 +52,12 @@ follow_tutorial() {
   wait_for 30 typed 1 "${allowed:?}"
   typed 1 "${denied[0]}"
   assert_exit 4 'network policy denies intruder access to db (6379/tcp)' typed 1 "${denied[1]}"
+  wait_for 5 has_flow_of intruder
+  wait_for 10 has_status_of 'Read the status'
+  typed 2 "${outage[0]}"
+  wait_for 40 has_status_of 'Cause an outage'
+  typed 2 "${outage[2]}"
+  wait_for 10 has_status_of 'Read the status'
   readme_follow 'Clean up'
 }
 
