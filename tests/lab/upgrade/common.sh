@@ -81,8 +81,18 @@ reboot_all() {
   for number in 1 2 3; do assert_runs_its_program "$number"; done
 }
 
+# Keeps what the hosts know about a failure, which would go with the lab.
+save_evidence() {
+  local number
+  for number in $(host_numbers); do
+    { weave "$number" status; d "$number" ps -a; weave "$number" report --json; lab log "$number"; } >"$WORK/host$number.log" 2>&1 || true
+  done
+  echo "the status and the log of each host are in $WORK"
+}
+
 end_part() {
   local code=$?
+  ((code == 0)) || save_evidence
   lab down
   assert_no_crashes
   exit "$code"
