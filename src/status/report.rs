@@ -263,7 +263,7 @@ pub(crate) mod examples {
         let (settings, rejected) = Settings::load(environment, &[], &Paths::of_host());
         let segment = SegmentId::of_name("web");
         let mut report = Report {
-            version: crate::VERSION.into(),
+            version: "3.0.0".into(),
             uptime_seconds: 93_784,
             heap_bytes: 2_400_000,
             settings: settings.effective(),

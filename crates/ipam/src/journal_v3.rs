@@ -453,7 +453,9 @@ mod tests {
             let two = migrate(&format!("{capture}/other-host"));
             assert_eq!(one.ring(), two.ring());
             assert!(!one.lookup("reserved").is_empty() && !two.lookup("elsewhere").is_empty());
-            assert!(!one.bindings.is_empty() && one.statics.iter().count() > 0);
+            assert!(one.statics.iter().count() > 0, "{capture}");
+            // Only standalone hosts have named segments.
+            assert_eq!(one.bindings.is_empty(), capture.ends_with("swarm"));
 
             for subnet in one.owned_ranges.keys().chain(two.owned_ranges.keys()) {
                 let mut rest = RangeSet::from_iter([Range::of_net(subnet)]);
