@@ -112,6 +112,7 @@ impl Images {
         let mut state = self.state.lock();
         state.checked.insert(image.container.clone());
         let manifests = state.known.entry(image.id.clone()).or_default();
+        images_by_id::forget(manifests);
         if manifests.insert(digest, labels.clone()).as_ref() != Some(&labels) {
             self.added.notify_one();
         }

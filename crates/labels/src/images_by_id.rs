@@ -67,3 +67,9 @@ pub(crate) fn inherited(
     }
     Some(labels)
 }
+
+/// Removes the migrated ones among an image's `entries`, once Docker has described it.
+pub(crate) fn forget(entries: &mut BTreeMap<String, LabelMap>) {
+    entries.remove(ALL);
+    entries.remove(POLICY);
+}

@@ -192,11 +192,14 @@ impl Workloads {
         labels: &ContainerLabels,
         image: &ContainerImage,
     ) -> Result<ContainerLabels, EngineError> {
-        let mut inherited = self.images.labels(image).await?;
-        if inherited.is_none() {
-            inherited = self.images.migrated_labels(image, labels).await;
+        // Docker's description is more complete, but unavailable while dockerd restarts containers.
+        let migrated = self.images.migrated_labels(image, labels).await;
+        if migrated.is_some() && !*self.is_connected.borrow() {
+            return Ok(labels.with_image(migrated));
         }
-        Ok(labels.with_image(inherited))
+
+        let described = self.images.labels(image).await?;
+        Ok(labels.with_image(described.or(migrated)))
     }
 
     /// Returns the IDs and identities of the running containers of the services called `service`.
