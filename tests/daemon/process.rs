@@ -107,7 +107,9 @@ impl Drop for Daemon {
         let exit = self.process.try_wait();
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let _ = umount2(&self.path("run/netns/weave"), MntFlags::MNT_DETACH);
+        for namespace in fs::read_dir(self.path("run/netns")).into_iter().flatten() {
+            let _ = umount2(&namespace.unwrap().path(), MntFlags::MNT_DETACH);
+        }
 
         let log = fs::read_to_string(self.path(LOG)).unwrap();
         eprint!("{log}");
