@@ -216,35 +216,42 @@ async fn the_name_of_a_network_decides_its_pool_on_every_host() {
 }
 
 #[tokio::test]
-async fn only_live_containers_keep_addresses_across_a_restart() {
+async fn only_live_containers_and_reservations_keep_addresses_across_a_restart() {
+    let [alive_id, dead_id, new_id] = ["a", "d", "e"].map(|digit| digit.repeat(64));
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());
-    let alive = host.ipam.allocate("alive".to_owned(), None).await.unwrap();
-    let dead = host.ipam.allocate("dead".to_owned(), None).await.unwrap();
+    let alive = host.ipam.allocate(alive_id.clone(), None).await.unwrap();
+    let dead = host.ipam.allocate(dead_id.clone(), None).await.unwrap();
     let expose = host
         .ipam
         .allocate("weave:expose".to_owned(), None)
         .await
         .unwrap();
+    let reserved = host
+        .ipam
+        .allocate("printer".to_owned(), None)
+        .await
+        .unwrap();
     drop(host);
     let host = start(dir.path(), config());
     assert_eq!(
-        host.ipam.allocate("alive".to_owned(), None).await.unwrap(),
+        host.ipam.allocate(alive_id.clone(), None).await.unwrap(),
         alive
     );
-    let new = host.ipam.allocate("new".to_owned(), None).await.unwrap();
+    let new = host.ipam.allocate(new_id.clone(), None).await.unwrap();
     let in_use = InUse {
-        containers: ["alive".to_owned()].into(),
+        containers: [alive_id.clone()].into(),
         ..InUse::default()
     };
     for _ in 0..MISSES_TO_COLLECT {
         host.ipam.reconcile(&in_use).unwrap();
     }
-    let lookup = |name| host.ipam.lookup(name).unwrap();
-    assert_eq!(lookup("alive"), [alive]);
-    assert_eq!(lookup("dead"), []);
+    let lookup = |name: &str| host.ipam.lookup(name).unwrap();
+    assert_eq!(lookup(&alive_id), [alive]);
+    assert_eq!(lookup(&dead_id), []);
+    assert_eq!(lookup("printer"), [reserved]);
     assert_eq!(lookup("weave:expose"), [expose]);
-    assert_eq!(lookup("new"), [new], "allocated after the restart");
+    assert_eq!(lookup(&new_id), [new], "allocated after the restart");
     host.ipam
         .claim("other".to_owned(), dead, false)
         .await
@@ -255,7 +262,9 @@ async fn only_live_containers_keep_addresses_across_a_restart() {
         .await
         .unwrap_err();
     assert!(
-        error.to_string().contains("container alive on this host"),
+        error
+            .to_string()
+            .contains(&format!("container {alive_id} on this host")),
         "{error}"
     );
 }

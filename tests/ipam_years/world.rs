@@ -130,7 +130,7 @@ impl World {
 
     /// Starts a container on the default network, and asserts that its address is unique.
     pub(crate) fn start_container(&mut self, host: usize) {
-        let name = format!("c{}", self.requests);
+        let name = format!("{:064x}", self.requests);
         let address = self.request(host, |allocator, id| {
             allocator.allocate(id, name.clone(), None);
         });

@@ -55,7 +55,7 @@ pub struct InUse {
     pub names: BTreeSet<(String, IpNet)>,
     /// The pools of each network.
     pub networks: Vec<BTreeSet<Pool>>,
-    /// The IDs, short IDs and names of the containers that may hold addresses.
+    /// The IDs of the containers that may hold addresses.
     pub containers: BTreeSet<String>,
     /// The addresses in use on each named segment.
     pub segments: BTreeMap<SegmentId, SegmentUsage>,

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weave_common::lookup::short_id;
 use weave_common::types::SegmentId;
 use weave_docker::engine::{Engine, EngineError, IpamConfig, Network, found, parse_address};
-use weave_docker::mirror::{Container, Containers, Swarm};
+use weave_docker::mirror::{Containers, Swarm};
 use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use weave_ipam::{AddressSpace, InUse, Pool, SwarmUsage};
 
@@ -27,7 +26,7 @@ pub(super) async fn snapshot(
 ) -> Result<InUse, EngineError> {
     let mut in_use = InUse::default();
     for container in containers.running() {
-        in_use.containers.extend(container_names(container));
+        in_use.containers.insert(container.id.clone());
     }
 
     let mut ours = Vec::new();
@@ -217,15 +216,6 @@ fn with_subnet(network: &Network, address: IpAddr) -> Option<(IpNet, IpAddr)> {
     Some((subnet, address))
 }
 
-/// Returns the names under which an operator may have allocated an address for the container.
-fn container_names(container: &Container) -> impl Iterator<Item = String> {
-    let Container { id, name, .. } = container;
-    [id.as_str(), short_id(id), name.as_str()]
-        .into_iter()
-        .filter(|name| !name.is_empty())
-        .map(str::to_owned)
-}
-
 /// Returns the pool that corresponds to one subnet of a network.
 fn pool(config: &IpamConfig, space: AddressSpace) -> Option<Pool> {
     let subnet = config.subnet.parse().ok()?;
@@ -358,12 +348,10 @@ mod tests {
         }
     }
 
-    /// `weave ipam allocate $(docker ps -q -f name=web)`
     #[tokio::test]
-    async fn containers_are_known_by_id_short_id_and_name() {
+    async fn containers_are_known_by_id() {
         let id = "3f70e96fa3bd".repeat(5) + "0123";
         let list = format!(r#"[{{"Id":"{id}","Names":["/web"]}}]"#);
-        let names = [id.as_str(), "3f70e96fa3bd", "web"].map(str::to_owned);
-        assert_eq!(take(&list, "{}", "").await.containers, names.into());
+        assert_eq!(take(&list, "{}", "").await.containers, [id].into());
     }
 }

@@ -16,8 +16,8 @@ use crate::range::address;
 use crate::state::{AddressKey, Entry};
 use crate::{AddressSpace, InUse, Reconciled, ScopedSubnet, SwarmUsage};
 
-/// Prefix of holder names that belong to the daemon itself rather than to a container.
-const OWN_NAMES: &str = "weave:";
+/// The number of hexadecimal digits in a container's ID.
+const CONTAINER_ID_LEN: usize = 64;
 
 /// Reconciles the allocator with snapshots that may predate the latest releases.
 #[derive(Debug, Default)]
@@ -184,6 +184,10 @@ pub(super) fn release_task(cx: &mut Context, key: AddressKey) {
     }
     cx.ledger
         .release_holder(key, &Holder::Docker(AddressSpace::Local));
+}
+
+fn is_container_id(name: &str) -> bool {
+    name.len() == CONTAINER_ID_LEN && name.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 fn adopt(cx: &mut Context, key: AddressKey, holder: &Holder) {
@@ -372,12 +376,12 @@ impl<'a> Snapshot<'a> {
             Holder::Gateway(space) => {
                 self.lacks_address(key, *space) && !self.reserved.contains(key)
             }
-            // Scripts may allocate under any name, and release the address themselves. Only a
-            // release during the daemon's downtime can have been lost.
+            // A container may have ended while the daemon was down. Any other name is a reservation,
+            // which lasts until it is released.
             Holder::Container(name, _) => {
                 cx.ledger.suspects().is_inherited(key)
+                    && is_container_id(name)
                     && !self.in_use.containers.contains(name)
-                    && !name.starts_with(OWN_NAMES)
             }
         }
     }
