@@ -27,7 +27,7 @@ upgrade_by_launch() { # N
 
 # Prints the response to a machine on the hosts' network at a port of host N.
 response_at() { # N PORT
-  ip netns exec "$SWITCH" socat -t 5 - "TCP:$UNDERLAY.$1:$2,connect-timeout=5" <<<''
+  router socat -t 5 - "TCP:$UNDERLAY.$1:$2,connect-timeout=5" <<<''
 }
 
 # Prints what each host has promised to keep, even across a reboot.
