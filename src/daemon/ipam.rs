@@ -1,15 +1,18 @@
 //! Starts the IP address allocator and connects it to the mesh.
 
 use std::fs::{File, TryLockError};
-use std::path::PathBuf;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use weave_common::warnings::{Code, Warning};
 use weave_ipam::storage::Storage;
+use weave_ipam::watermark::Watermark;
 use weave_ipam::{Config, Init, Ipam, MeshCommand};
 use weave_mesh::{Kind, Mesh, MeshEvent};
 
@@ -46,18 +49,30 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
         tracing::debug!(%error, "failed to check whether the IPAM journal is outdated");
     }
 
-    let sender = mesh.clone();
-    let execute = move |command| {
-        watermark.observe(&command);
-        execute_mesh_command(&sender, command);
-    };
+    let link = Arc::new(MeshLink {
+        mesh: mesh.clone(),
+        watermark,
+        held: Mutex::new(Some(Vec::new())),
+    });
+    let sender = Arc::clone(&link);
+    let execute = move |command| sender.execute_or_hold(command);
     let (to_allocator, events) = mpsc::channel(EVENT_BUFFER);
 
     match Ipam::start(config, &storage.dir, execute, events) {
         Ok(ipam) => {
             storage.report_loss(&context.store);
-            let launch_lock = storage.has_original().then(|| context.paths.state());
-            tasks.spawn(forward_events(mesh.clone(), launch_lock, to_allocator));
+
+            // A launch that fails may put back the journal from before a migration, which must not
+            // have missed a transfer. It may also take a newcomer out of the mesh again, so the
+            // others must not come to depend on its share of the ring.
+            let is_tentative = storage.has_original() || !ipam.has_met_others();
+            let launch_lock = is_tentative.then(|| context.paths.state());
+            tasks.spawn(async move {
+                if let Some(lock) = launch_lock {
+                    wait_for_launch(&lock).await;
+                }
+                link.connect(to_allocator).await;
+            });
             ipam
         }
         Err(error) => {
@@ -70,36 +85,60 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
     }
 }
 
-/// Passes the mesh's events to the allocator, once no `weave launch` holds `launch_lock`.
-///
-/// A launch that fails puts back the journal from before its migration. That journal must not have
-/// missed a transfer, so the allocator hears of no peer until the migration is final.
-async fn forward_events(
-    mesh: Mesh,
-    launch_lock: Option<PathBuf>,
-    to_allocator: mpsc::Sender<MeshEvent>,
-) {
-    if let Some(Ok(lock)) = launch_lock.map(File::open) {
-        while let Err(TryLockError::WouldBlock) = lock.try_lock_shared() {
-            sleep(LAUNCH_POLL_INTERVAL).await;
-        }
-    }
-
-    let mut events = mesh.subscribe_to(&[Kind::RING]);
-    while let Some(event) = events.recv().await {
-        if to_allocator.send(event).await.is_err() {
-            return;
-        }
+/// Waits until no `weave launch` holds the lock on the state directory.
+async fn wait_for_launch(state: &Path) {
+    // Without the directory, there is no launch.
+    let Ok(lock) = File::open(state) else {
+        return;
+    };
+    while let Err(TryLockError::WouldBlock) = lock.try_lock_shared() {
+        sleep(LAUNCH_POLL_INTERVAL).await;
     }
 }
 
-fn execute_mesh_command(mesh: &Mesh, command: MeshCommand) {
-    match command {
-        MeshCommand::Publish(records) => mesh.set_records(Kind::RING, &records),
-        MeshCommand::Forget(peer) => mesh.forget(peer),
-        MeshCommand::Send { to, payload } => {
-            if let Err(error) = mesh.send(to, Kind::RING, payload) {
-                tracing::error!(%error, %to, "failed to send an IPAM update to the mesh");
+/// The allocator's connection to the mesh.
+struct MeshLink {
+    mesh: Mesh,
+    watermark: Watermark,
+    /// The commands that wait for [`connect`](Self::connect), until that is called.
+    held: Mutex<Option<Vec<MeshCommand>>>,
+}
+
+impl MeshLink {
+    /// Executes the held commands, and passes the mesh's events on until the allocator is gone.
+    async fn connect(&self, to_allocator: mpsc::Sender<MeshEvent>) {
+        // The lock keeps later commands from overtaking these.
+        {
+            let mut held = self.held.lock();
+            for command in held.take().into_iter().flatten() {
+                self.execute(command);
+            }
+        }
+
+        let mut events = self.mesh.subscribe_to(&[Kind::RING]);
+        while let Some(event) = events.recv().await {
+            if to_allocator.send(event).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn execute_or_hold(&self, command: MeshCommand) {
+        match &mut *self.held.lock() {
+            Some(held) => held.push(command),
+            None => self.execute(command),
+        }
+    }
+
+    fn execute(&self, command: MeshCommand) {
+        self.watermark.observe(&command);
+        match command {
+            MeshCommand::Publish(records) => self.mesh.set_records(Kind::RING, &records),
+            MeshCommand::Forget(peer) => self.mesh.forget(peer),
+            MeshCommand::Send { to, payload } => {
+                if let Err(error) = self.mesh.send(to, Kind::RING, payload) {
+                    tracing::error!(%error, %to, "failed to send an IPAM update to the mesh");
+                }
             }
         }
     }

@@ -19,7 +19,6 @@ use sha2::{Digest, Sha256};
 use tracing::{debug, info, warn};
 use weave_common::store::{self, migration};
 
-use super::clock::unix_time;
 use super::state::{Entry, State};
 use super::{journal_v3, wire};
 
@@ -71,7 +70,7 @@ impl Journal {
                 File::open(dir)?.sync_all()?;
                 return Ok((journal, state));
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(unreadable(&error)),
         };
 
         let replayed = replay(&bytes)?;
@@ -95,10 +94,7 @@ impl Journal {
     }
 
     /// Replaces a journal of an earlier format with a snapshot of its `state`.
-    fn migrate(dir: &Path, mut state: State) -> io::Result<(Self, State)> {
-        // Other peers may have seen the revisions of a migration that was undone.
-        state.revision = state.revision.max(unix_time().as_millis() as u64);
-
+    fn migrate(dir: &Path, state: State) -> io::Result<(Self, State)> {
         migration::keep_original(&dir.join(FILE_NAME))?;
         let journal = Self::create(dir, &state)?;
         File::open(dir)?.sync_all()?;
@@ -115,7 +111,7 @@ impl Journal {
         match fs::read(dir.join(FILE_NAME)) {
             Ok(bytes) => Ok(Some(replay(&bytes)?.state)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
+            Err(error) => Err(unreadable(&error)),
         }
     }
 
@@ -273,6 +269,11 @@ fn split_entry(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
         return None;
     }
     Some((body, rest))
+}
+
+fn unreadable(error: &io::Error) -> io::Error {
+    let message = format!("cannot read {FILE_NAME}: {error}; {CORRUPT_REMEDY}");
+    io::Error::new(error.kind(), message)
 }
 
 fn corrupt(detail: &str) -> io::Error {

@@ -507,6 +507,12 @@ impl Ipam {
         Ok(())
     }
 
+    /// Returns whether this peer has ever known another peer of its ring.
+    pub fn has_met_others(&self) -> bool {
+        let has_met = self.with(|allocator| allocator.state().has_met_others());
+        has_met.unwrap_or(false)
+    }
+
     /// Returns the allocator's state.
     pub fn status(&self) -> Result<IpamStatus, IpamError> {
         self.with(|allocator| allocator.status())

@@ -1,6 +1,6 @@
 //! The allocator's files on a host, as the daemon and `weave launch` see them.
 
-use std::io;
+use std::fs::OpenOptions;
 use std::path::PathBuf;
 
 use weave_common::paths::Paths;
@@ -39,10 +39,16 @@ impl Storage {
     /// # Errors
     /// Names the cause and the remedy.
     pub fn check(&self) -> Result<(), IpamError> {
-        match Journal::read(&self.dir) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(IpamError::Store(format!("{}: {error}", self.dir.display()))),
+        let refuse = |cause| IpamError::Store(format!("{}: {cause}", self.dir.display()));
+        let state = Journal::read(&self.dir).map_err(|error| refuse(error.to_string()))?;
+
+        // A running daemon can still append to a file that it could not open again.
+        if state.is_some()
+            && let Err(error) = OpenOptions::new().write(true).open(self.journal())
+        {
+            return Err(refuse(format!("{error}; make the directory writable")));
         }
+        Ok(())
     }
 
     /// Makes `store` report the part of the journal that has been lost, if any.
@@ -53,19 +59,6 @@ impl Storage {
     /// Returns whether the journal has been migrated, and that can still be undone.
     pub fn has_original(&self) -> bool {
         migration::has_original(&self.journal())
-    }
-
-    /// Puts back the journal from before a migration, if there was one. No daemon may be running.
-    ///
-    /// # Errors
-    /// Fails if the disk is not writable.
-    pub fn restore_original(&self) -> io::Result<()> {
-        if self.has_original() {
-            // The previous version would otherwise take its journal for an older copy.
-            self.watermark.clear().map_err(io::Error::other)?;
-            migration::restore_originals(&self.dir)?;
-        }
-        Ok(())
     }
 
     fn journal(&self) -> PathBuf {

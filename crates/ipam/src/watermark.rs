@@ -11,7 +11,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
-use weave_common::store::{Discard, Document, Store, StoreError};
+use weave_common::store::{Discard, Document, Store};
 
 use super::journal::Journal;
 use super::ring::PeerRingState;
@@ -72,11 +72,6 @@ impl Watermark {
             "the IPAM journal is an older copy; discarding it and rejoining the ring"
         );
         Journal::set_aside(dir)
-    }
-
-    /// Makes any journal count as current.
-    pub(crate) fn clear(&self) -> Result<(), StoreError> {
-        DOCUMENT.remove(&self.store)
     }
 
     fn save(&self, generation: u64, revision: u64) {

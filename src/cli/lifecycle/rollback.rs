@@ -53,7 +53,11 @@ impl<'a> Snapshot<'a> {
             let content = match fs::read(&path) {
                 Ok(content) => Some(content),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                Err(error) => return Err(file_error("read", &path, &error)),
+                Err(error) => {
+                    let cause = file_error("read", &path, &error);
+                    let text = format!("nothing was changed: {cause}; repair it or move it away");
+                    return Err(CommandError::Failed(text));
+                }
             };
             contents.push((path, content));
         }

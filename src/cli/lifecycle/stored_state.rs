@@ -33,5 +33,5 @@ pub(super) fn discard_originals(paths: &Paths) -> io::Result<()> {
 /// Undoes the migrations since [`discard_originals`]. No daemon may be running.
 pub(super) fn restore_originals(paths: &Paths) -> io::Result<()> {
     migration::restore_originals(&paths.state())?;
-    Storage::new(paths).restore_original()
+    migration::restore_originals(&Storage::new(paths).dir)
 }

@@ -110,7 +110,7 @@ impl Problem {
             } => {
                 let message = format!("{cause}, so this host is without {}", loss.what);
                 let remedy = format!(
-                    "restore the file and restart the plugin, or delete it and {}",
+                    "run `weave stop`, restore the file and run `weave launch`, or delete it and {}",
                     loss.remedy
                 );
                 Warning::new(Code::STATE_UNREADABLE, message, remedy).outage_if(*is_essential)

@@ -22,8 +22,10 @@ use crate::signature::{Signer, x25519_key};
 pub(crate) const MIN_IDENTITY_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// The identity. The host's addresses and records belong to its key.
-const DOCUMENT: Document<StoredIdentity, Report> =
-    Document::new("identity").holding("its identity", "restart the plugin to join as a new host");
+const DOCUMENT: Document<StoredIdentity, Report> = Document::new("identity").holding(
+    "its identity",
+    "run `weave stop` and `weave launch` to join as a new host",
+);
 
 /// A peer's key, and the numbers that distinguish this instance from all others.
 #[derive(Clone)]

@@ -26,6 +26,9 @@ scenario 'a launch changes nothing if it cannot open the state'
 assert_upgrade_refused $state/dns-names.json '{"version": 2}' 'has format 2'
 assert_upgrade_refused $state/identity.json '{' 'without its identity'
 assert_upgrade_refused $journal garbage 'ipam.journal is corrupt'
+on 1 sh -c 'mount --bind $0 $0 && mount -o remount,ro,bind $0' $state/ipam
+PROGRAM=$WORK/next assert_exit 1 'nothing was changed: IPAM storage error' launch 1
+on 1 umount $state/ipam
 
 scenario 'lost names are reported until their file is deleted'
 weave 1 stop
