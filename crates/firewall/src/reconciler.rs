@@ -19,7 +19,7 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying after the kernel has rejected the rules.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const SUBJECT: &str = "closed ports";
+const SUBJECT: &str = "mesh ports firewall";
 const TABLES_SUBJECT: &str = "firewall tables";
 
 /// The remedy if the kernel supports our rules but rejects them.
