@@ -48,6 +48,7 @@ use self::gc::Intents;
 pub use self::record::is_attachment_network;
 use self::record::{Attachment, HOST, Naming, attached_endpoints};
 pub use self::status::AttachmentReport;
+use weave_labels::keys;
 use weave_labels::workloads::Workloads;
 
 /// The attachments, in the durable store.
@@ -251,6 +252,13 @@ impl Shared {
             return Err(no_such_container(name));
         };
         check_attachable(name, &container)?;
+
+        let image = container.source_image();
+        let labels = self
+            .deps
+            .workloads
+            .resolve(&container.config.labels, &image);
+        keys::check_container(&labels.await.map_err(refused)?).map_err(refused)?;
 
         let request = Attachment {
             name: container.name.trim_start_matches('/').to_owned(),

@@ -28,6 +28,7 @@ use weave_docker::mirror::Swarm;
 use weave_gateway::GATEWAY_LABELS;
 use weave_policy::{EGRESS, POLICY_LABELS};
 
+use super::keys::{self, Place};
 use super::starting::{self, StartingContainer};
 
 const HOST_CONFIG: &str = "hostconfig.json";
@@ -53,6 +54,8 @@ pub(super) struct Mentions {
     pub policy: bool,
     pub gateway: bool,
     pub egress: bool,
+    /// A key that is meant for Weave Net, but has no effect on a container.
+    pub mistake: bool,
 }
 
 impl Mentions {
@@ -61,6 +64,7 @@ impl Mentions {
         policy: true,
         gateway: true,
         egress: true,
+        mistake: true,
     };
 }
 
@@ -240,6 +244,7 @@ impl ContainerFiles {
                 policy: POLICY_LABELS.iter().any(|label| config.contains(label)),
                 gateway: GATEWAY_LABELS.iter().any(|label| config.contains(label)),
                 egress: config.contains(EGRESS),
+                mistake: may_have_unknown_key(&config),
             };
             known.insert(id, mentions);
         }
@@ -251,8 +256,18 @@ impl ContainerFiles {
             policy: all.policy || one.policy,
             gateway: all.gateway || one.gateway,
             egress: all.egress || one.egress,
+            mistake: all.mistake || one.mistake,
         }))
     }
+}
+
+/// Returns whether a container's configuration has a mistyped or misplaced label, or is malformed.
+fn may_have_unknown_key(config: &str) -> bool {
+    let Ok(config) = serde_json::from_str::<Value>(config) else {
+        return true;
+    };
+    let labels = config["Config"]["Labels"].as_object();
+    labels.is_some_and(|labels| keys::check(Place::ContainerLabel, labels.keys()).is_err())
 }
 
 /// Finds the ID of the container that owns a sandbox, given the start of the sandbox's ID.

@@ -6,8 +6,9 @@
 pub use weave_common::labels::keys::{DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, TRUSTED};
 
 use thiserror::Error;
-use weave_common::labels::keys::KEYS;
+use weave_common::labels::ContainerLabels;
 pub use weave_common::labels::keys::Place;
+use weave_common::labels::keys::{ALLOW, KEYS};
 
 const PREFIX: &str = "works.weave.";
 
@@ -16,6 +17,10 @@ const MISTAKEN_PREFIXES: [&str; 2] = ["weave.", "weave.works."];
 
 /// The label with which Weave Scope and Weave Net 2 mark their own images.
 const ROLE_LABEL: &str = "works.weave.role";
+
+/// The network option that encrypts traffic between hosts. As with Docker's overlay driver
+/// (libnetwork, `drivers/overlay`, `secureOption`), its value is ignored.
+pub const ENCRYPTED_OPTION: &str = "encrypted";
 
 /// Maximum number of edits between a mistyped key and the one that is suggested for it.
 const MAX_EDITS: usize = 2;
@@ -58,14 +63,27 @@ pub fn check<'a>(
     }
 }
 
-/// Returns whether `key` is `known`, or probably a misspelling of it.
-pub fn resembles(key: &str, known: &str) -> bool {
-    closest(&key.trim().to_ascii_lowercase()).is_some_and(|(meant, _)| meant == known)
+/// Checks the keys of a container's labels.
+///
+/// An image's keys are not the user's mistake. While the image is unknown, any key may be the user's.
+///
+/// # Errors
+/// Fails like [`check`].
+pub fn check_container(labels: &ContainerLabels) -> Result<(), UnknownKey> {
+    let may_be_own = |key: &&String| !labels.is_image_known() || labels.own(key).is_some();
+    check(Place::ContainerLabel, labels.keys().filter(may_be_own))
 }
 
 /// Returns how to correct a key, or `None` if it is correct or belongs to another program.
 fn hint(place: Place, key: &str) -> Option<String> {
     let normalised = key.trim().to_ascii_lowercase();
+    if place == Place::NetworkOption
+        && key != ENCRYPTED_OPTION
+        && let Some(meant) = restriction_without_prefix(&normalised)
+    {
+        return Some(format!("did you mean {meant}?"));
+    }
+
     // Computing edit distances for every label of every container would be too slow.
     let may_be_ours = normalised.contains("weave") || normalised.starts_with("works.");
     if !may_be_ours || key == ROLE_LABEL {
@@ -87,6 +105,20 @@ fn hint(place: Place, key: &str) -> Option<String> {
             let usages: Vec<_> = places.iter().map(|place| place.usage()).collect();
             Some(format!("set {meant} {}", usages.join(", or ")))
         }
+    }
+}
+
+/// Returns the restriction that a network option without our prefix is probably meant to be.
+fn restriction_without_prefix(key: &str) -> Option<&'static str> {
+    let name = key.strip_prefix("weave.").unwrap_or(key);
+    if name.starts_with("encrypt") || strsim::osa_distance(name, ENCRYPTED_OPTION) <= MAX_EDITS {
+        return Some(ENCRYPTED_OPTION);
+    }
+
+    match name {
+        "allow" => Some(ALLOW),
+        "internal" => Some("the flag --internal"),
+        _ => None,
     }
 }
 
@@ -125,7 +157,7 @@ fn list_keys(place: Place) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weave_common::labels::keys::{ADDRESSES, ALLOW, AUDIT, EGRESS, FIXED_IP, GATEWAY, PUBLISH};
+    use weave_common::labels::keys::{ADDRESSES, AUDIT, EGRESS, FIXED_IP, GATEWAY, PUBLISH};
 
     use super::*;
 
@@ -175,5 +207,32 @@ mod tests {
         for key in ["allow", "weave.version", "io.weaveworks.allow", ROLE_LABEL] {
             assert_eq!(hint(Place::ContainerLabel, key), None, "{key}");
         }
+    }
+
+    #[test]
+    fn a_near_miss_of_a_restricting_option_gets_a_suggestion() {
+        for key in [
+            "encrypt",
+            "Encrypted",
+            "encryption",
+            "encrpyted",
+            "encrypted ",
+        ] {
+            let hint = hint(Place::NetworkOption, key);
+            assert_eq!(hint.unwrap(), "did you mean encrypted?", "{key}");
+        }
+        assert!(hint(Place::NetworkOption, "internal").is_some());
+        assert_eq!(hint(Place::NetworkOption, ENCRYPTED_OPTION), None);
+        assert_eq!(hint(Place::ContainerLabel, "encrypt"), None);
+    }
+
+    #[test]
+    fn a_mistake_is_tolerated_only_if_it_is_known_to_be_the_images() {
+        let typo = [("works.weave.alow", "none")];
+        let inherited = ContainerLabels::merged(&[], &typo);
+
+        assert_eq!(check_container(&inherited), Ok(()));
+        assert!(check_container(&inherited.with_image(None)).is_err());
+        assert!(check_container(&ContainerLabels::merged(&typo, &[])).is_err());
     }
 }

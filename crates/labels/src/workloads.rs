@@ -27,7 +27,7 @@ use weave_policy::{EGRESS, ExtraHost, Identity, Workload};
 
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::images::Images;
-use super::keys::unknown;
+use super::keys::{check_container, unknown};
 use super::unstarted_tasks::{UnstartedTask, UnstartedTasks};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
@@ -67,11 +67,10 @@ pub struct Joining {
     pub labels: ContainerLabels,
 }
 
-/// The reason why a container that may have outbound policy must not start.
+/// The reason why a container that may have outbound policy or a mistyped label must not start.
 #[derive(Debug, Error)]
 #[error(
-    "cannot tell whether the container has the label works.weave.egress: {api}, and it is not in \
-     Docker's files: {files}; try again"
+    "cannot read the container's labels: {api}, and it is not in Docker's files: {files}; try again"
 )]
 pub struct Unidentified {
     api: String,
@@ -109,7 +108,8 @@ impl Workloads {
     /// Docker does not respond, the policy is unknown, unless no container on this host has one.
     ///
     /// # Errors
-    /// Fails if the container cannot be found at all, and some container has outbound policy.
+    /// Fails if the container cannot be found at all, and some container has outbound policy or a
+    /// mistyped label.
     pub async fn of_endpoint(
         &self,
         network: &NetworkId,
@@ -352,12 +352,13 @@ impl Workloads {
                     policy: true,
                     gateway: true,
                     egress: false,
+                    mistake: false,
                 }),
                 Ok(mentions) => mentions,
             };
 
             let mentions = mentions.unwrap_or_default();
-            if !mentions.gateway {
+            if !mentions.gateway && !mentions.mistake {
                 return (mentions, None);
             }
 
@@ -366,7 +367,7 @@ impl Workloads {
         };
         let (mentions, container) = blocking(read_files).await;
 
-        // A policy can be applied once Docker responds, but a default route cannot.
+        // A policy can be applied once Docker responds, but neither a default route nor a refusal can.
         let mut request = Ok(Request::default());
         let mut labels = ContainerLabels::default();
         match container {
@@ -378,7 +379,10 @@ impl Workloads {
                     labels,
                 });
             }
-            Some(Ok(container)) if has_gateway_label(&container.labels) => {
+            Some(Ok(container))
+                if has_gateway_label(&container.labels)
+                    || check_container(&container.labels).is_err() =>
+            {
                 let lookup = self.resolve(&container.labels, &container.image);
                 labels = match timeout(RESTART_LOOKUP_TIMEOUT, lookup).await {
                     Ok(Ok(resolved)) => resolved,
@@ -386,7 +390,7 @@ impl Workloads {
                 };
                 request = Request::new(&container.name, &labels);
             }
-            Some(Err(files)) if mentions.egress => {
+            Some(Err(files)) if mentions.egress || mentions.mistake => {
                 let api = reason.to_owned();
                 return Err(Unidentified { api, files });
             }
@@ -548,6 +552,21 @@ mod tests {
 
         write(dir.path(), "network/files/local-kv.db", "");
         assert!(join(&workloads).await.is_err(), "both lookups have failed");
+    }
+
+    #[tokio::test]
+    async fn without_the_api_a_mistyped_label_is_found_on_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
+        let config = r#"{"Name":"/db","Image":"i1","Config":{"Labels":{"Weave.Allow":"none"}}}"#;
+        write(dir.path(), "containers/db/config.v2.json", config);
+        write(dir.path(), "containers/db/hostconfig.json", "{}");
+        assert!(join(&workloads).await.is_err(), "the sandbox has no owner");
+
+        let database = r#"{"ID":"s1ff","Cid":"db"}"#;
+        write(dir.path(), "network/files/local-kv.db", database);
+        let joining = join(&workloads).await.unwrap();
+        assert!(check_container(&joining.labels).is_err());
     }
 
     #[tokio::test]

@@ -17,7 +17,7 @@ use tracing::warn;
 use weave_common::types::{EndpointId, Mac, NetworkId};
 use weave_docker::engine::parse_version;
 use weave_labels::endpoint_config::MAC_OPTION;
-use weave_labels::keys::MULTICAST_OPTION;
+use weave_labels::keys::{self, MULTICAST_OPTION, Place};
 use weave_labels::workloads::Joining;
 use weave_network::{Attachment, EndpointSpec, NetworkError};
 
@@ -242,6 +242,8 @@ impl Drivers {
         let bindings = Option::<Vec<Binding>>::deserialize(port_map)?.unwrap_or_default();
         let has_ports = !bindings.is_empty();
 
+        keys::check_container(&joining.labels)?;
+
         let mut wanted = joining.request?;
         if let Some(restriction) = &mut wanted.egress {
             let is_restored = |id: &String| self.failed_starts.is_restoring(id);
@@ -403,6 +405,8 @@ fn join_response(attachment: &Attachment, gateways: &[IpAddr]) -> Value {
 
 fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallError> {
     let (network, endpoint) = ids(request)?;
+    keys::check(Place::EndpointOption, request.options.keys())?;
+
     let interface = &request.interface;
     let ipv4 = address("Address", &interface.address, |ip| ip.is_ipv4())?;
     let mut ipv6 = address("AddressIPv6", &interface.address_ipv6, |ip| ip.is_ipv6())?;

@@ -61,7 +61,7 @@ pub enum CallError {
         /// The expected and actual values.
         source: ParseError,
     },
-    /// An option is mistyped or misplaced.
+    /// A label or an option is mistyped or misplaced.
     #[error(transparent)]
     UnknownKey(#[from] UnknownKey),
     /// An option works only on Docker's bridge.
@@ -93,7 +93,7 @@ pub enum CallError {
     /// The container's outbound policy would not hold.
     #[error(transparent)]
     Egress(#[from] Unenforceable),
-    /// The container may have outbound policy.
+    /// The container may have outbound policy or a mistyped label.
     #[error(transparent)]
     Unidentified(#[from] Unidentified),
     /// The container's gateway does not work.

@@ -10,7 +10,9 @@ use weave_common::types::{self, NetworkId, ParseError};
 use weave_docker::engine;
 use weave_gateway::GATEWAY;
 use weave_ipam::pools::NAME_OPTION;
-use weave_labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place};
+use weave_labels::keys::{
+    self, DNS_OPTION, ENCRYPTED_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place,
+};
 use weave_network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
 };
@@ -29,9 +31,6 @@ pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// The option that sets the prefix of interface names in containers (libnetwork
 /// `netlabel.ContainerIfacePrefix`).
 const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
-/// The option that encrypts traffic between hosts. As with Docker's overlay driver (libnetwork,
-/// `drivers/overlay`, `secureOption`), its value is ignored.
-const ENCRYPTED_OPTION: &str = "encrypted";
 
 /// Minimum MTU, in bytes, that IPv4 requires (RFC 791, section 3.2).
 const MIN_MTU: u16 = 68;

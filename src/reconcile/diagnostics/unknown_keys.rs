@@ -1,9 +1,11 @@
 //! Warns about labels and options that are meant for Weave Net, but have no effect.
+//!
+//! The driver refuses such a key. That leaves the objects that it is not asked about, such as a
+//! container on other networks, or one that is already running.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::warnings::{Code, Warning};
-use weave_gateway::PUBLISH;
 use weave_labels::keys::{self, Place, UnknownKey};
 use weave_network::VNI_OPTION;
 use weave_plugin::network_spec;
@@ -105,11 +107,7 @@ impl Findings {
             let owner = place.owner();
             let names = Vec::from_iter(names).join(", ");
             let message = format!("the {place} {key} has no effect on {owner} {names}");
-            warnings.push(
-                Warning::new(Code::LABEL_UNKNOWN, message, hint)
-                    .about(&key)
-                    .outage_if(keys::resembles(&key, PUBLISH)),
-            );
+            warnings.push(Warning::new(Code::LABEL_UNKNOWN, message, hint).about(&key));
         }
         warnings
     }

@@ -11,7 +11,7 @@ mode=$1 password=${2:-}
 assert_new_command_works() {
   local client new=(on 1 timeout 60 "$WEAVE")
   client=$(client_on 1)
-  d 1 run -d --name mistyped --network weave --label works.weave.alow=none lab >/dev/null
+  d 1 run -d --name mistyped --network bridge --label works.weave.alow=none lab >/dev/null
   wait_for 20 status_shows 1 works.weave.alow
 
   assert_exit 0 works.weave.alow "${new[@]}" status

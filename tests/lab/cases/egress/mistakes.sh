@@ -11,7 +11,6 @@ d 1 network create --internal inner >/dev/null
 start() { d 1 run --rm --label "$EGRESS=$1" "${@:2}" lab true; } # LABEL ARGS...
 lists_gap() { weave 1 status policy | matches -F -- "$1"; }
 lists_policy() { weave 1 status policy | matches -E "^$1 +$2 "; } # CONTAINER LABEL
-is_closed() { assert_refused 'Network is unreachable' d 1 exec "$1" socat -u /dev/null TCP:$UNDERLAY.1:1; }
 
 scenario 'containers that are refused'
 assert_refused 'network usual is not an internal Weave Net network; create' start none --network usual
@@ -19,6 +18,7 @@ assert_refused 'into the label works.weave.publish' start none --network web -p 
 assert_refused 'use works.weave.allow' start db:5432 --network web
 assert_refused 'need a gateway' start none --network web --label works.weave.gateway=false
 assert_refused 'accept that with the label works.weave.trusted=true' start none --network web --cap-add SYS_ADMIN
+assert_refused "did you mean $EGRESS?" d 1 run --rm --network usual --label works.weave.egres=none lab true
 for other in usual bridge inner; do
   d 1 create --name two --network web --label $EGRESS=none lab >/dev/null
   d 1 network connect $other two
@@ -32,16 +32,13 @@ d 1 commit --change "LABEL $EGRESS=* works.weave.trusted=true" made labelled >/d
 assert_refused 'network usual is not an internal' d 1 run --rm --network usual --label "$EGRESS=*" labelled true
 assert_refused 'it has NET_ADMIN' d 1 run --rm --network web --cap-add NET_ADMIN labelled true
 d 1 run -d --name inherited --network web labelled >/dev/null
-run 1 mistyped web --label 'works.weave.egres=*'
 restricted 1 elsewhere bridge none
 restricted 1 app web none --label works.weave.audit=true
 wait_for 10 lists_policy inherited none
-is_closed mistyped
 assert_prohibited 1 app TCP:$UNDERLAY.1:6783
 wait_for 10 has_warning 1 label-ineffective "the label $EGRESS opens nothing for container inherited: the image has the same value"
-wait_for 10 has_warning 1 label-unknown "did you mean $EGRESS?"
 wait_for 10 has_warning 1 label-ineffective 'has no effect on container elsewhere: it is on no Weave Net network'
-d 1 rm -f inherited mistyped elsewhere >/dev/null
+d 1 rm -f inherited elsewhere >/dev/null
 
 scenario 'gaps'
 for other in bridge usual; do

@@ -31,9 +31,15 @@ d 1 network create --label "$ALLOW=friend" mislabelled >/dev/null
 wait_for 5 has_warning 1 label-unknown 'has no effect on network mislabelled'
 
 assert_refused "did you mean $ALLOW?" network 1 mistyped -o works.weave.alow=none
-run 1 mistyped name=weave,driver-opt=works.weave.multicats=true --label works.weave.alow=none
+assert_refused 'did you mean encrypted?' network 1 mistyped -o encrypt
+for key in works.weave.alow Works.Weave.Allow weave.allow; do
+  assert_refused "unknown label $key; did you mean $ALLOW?" d 1 run --rm --network weave --label $key=none lab true
+done
+assert_refused 'did you mean works.weave.multicast?' \
+  d 1 run --rm --network name=weave,driver-opt=works.weave.multicats=true lab true
+run 1 mistyped bridge --label works.weave.alow=none
+assert_exit 1 "did you mean $ALLOW?" weave 1 attach mistyped
 wait_for 5 has_warning 1 label-unknown 'the label works.weave.alow has no effect on container mistyped'
-wait_for 5 has_warning 1 label-unknown 'did you mean works.weave.multicast?'
 
 # Gaps come and go with the containers' configuration.
 has_gaps() { [[ $(value 1 '{{range .policy.gaps}}{{.container}} {{end}}' | xargs) == "$1" ]]; } # NAMES

@@ -23,7 +23,7 @@ assert_contains "$(weave 2 help "$topic")" "Allow the gateways' range"
 assert_contains "$(on 2 curl -sf "http://127.0.0.1:6782/help/$topic")" "Allow the gateways' range"
 
 on 1 sysctl -qw net.ipv4.ip_forward=1
-for number in 1 2; do run $number db weave --label works.weave.alow=web; done
+for number in 1 2; do run $number db bridge --label works.weave.alow=web; done
 wait_for 30 warns_first 2 'on host1, host2: the label works.weave.alow has no effect'
 wait_for 10 weave 2 status --check
 launch_down

@@ -16,11 +16,8 @@ shop_up
 
 # ---- labels and Compose files -----------------------------------------------------------------------
 
-warning 'a mistyped key leaves a container open' '^on host2: .*works.weave.alow .*did you mean works.weave.allow' \
-  'up 2 api "labels: {works.weave.alow: web}"' 'up 2 api'
-
-outage 'a mistyped key publishes nothing' '^on host1: .*works.weave.pubilsh .*did you mean works.weave.publish' \
-  'up 1 web "labels: !override {works.weave.pubilsh: \"80:8080\"}"' 'up 1 web'
+warning 'a container on a bridge has a mistyped key' '^on host2: .*works.weave.alow .*did you mean works.weave.allow' \
+  'run 2 stray bridge --label works.weave.alow=web' 'd 2 rm -f stray'
 
 allow() { up 1 db "labels: {works.weave.allow: '$1'}"; } # RULES
 call_db() { d 2 exec -d "$1" sh -c 'while :; do timeout 2 socat -u /dev/null TCP4:db:8080; sleep 1; done'; } # CONTAINER
