@@ -6,6 +6,7 @@ pub mod fixed_ip;
 mod images;
 mod images_by_id;
 pub mod keys;
+pub mod service_labels;
 pub mod starting;
 pub mod unstarted_tasks;
 pub mod workloads;

@@ -28,6 +28,7 @@ use weave_policy::{EGRESS, ExtraHost, Identity, Workload};
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::images::Images;
 use super::keys::{check_container, unknown};
+use super::service_labels::{MislabelledTasks, ServiceLabelError};
 use super::unstarted_tasks::{UnstartedTask, UnstartedTasks};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
@@ -144,6 +145,24 @@ impl Workloads {
             Err(_) => format!("Docker did not respond within {limit:?}"),
         };
         self.without_api(sandbox, &reason).await
+    }
+
+    /// Checks the labels of the service to which the container in `sandbox` belongs, if any.
+    ///
+    /// # Errors
+    /// Fails if one of our labels is on the service instead of its containers, or may be.
+    pub async fn check_service(&self, sandbox: &Path) -> Result<(), ServiceLabelError> {
+        let files = self.files.clone();
+        let sandbox = sandbox.to_owned();
+        blocking(move || {
+            let root = files.root();
+            let tasks = MislabelledTasks::read(&root)?;
+            if tasks.is_empty() {
+                return Ok(());
+            }
+            tasks.check(&StoredContainer::of_sandbox(&root, &sandbox)?.labels)
+        })
+        .await
     }
 
     /// Returns the workload of a container, given its name, its labels and its image.

@@ -243,6 +243,7 @@ impl Drivers {
         let has_ports = !bindings.is_empty();
 
         keys::check_container(&joining.labels)?;
+        self.workloads.check_service(sandbox).await?;
 
         let mut wanted = joining.request?;
         if let Some(restriction) = &mut wanted.egress {

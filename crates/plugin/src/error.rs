@@ -11,6 +11,7 @@ use weave_gateway::{LabelError, NoGateway};
 use weave_ipam::IpamError;
 use weave_labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
 use weave_labels::keys::UnknownKey;
+use weave_labels::service_labels::ServiceLabelError;
 use weave_labels::workloads::Unidentified;
 use weave_linux::interfaces::InterfaceAddress;
 use weave_network::{AddressUser, NetworkError};
@@ -64,6 +65,9 @@ pub enum CallError {
     /// A label or an option is mistyped or misplaced.
     #[error(transparent)]
     UnknownKey(#[from] UnknownKey),
+    /// A label is on the task's service instead of its container.
+    #[error(transparent)]
+    ServiceLabel(#[from] ServiceLabelError),
     /// An option works only on Docker's bridge.
     #[error(transparent)]
     BridgeOption(#[from] BridgeOption),

@@ -32,19 +32,24 @@ assert_exit 0 'is the virtual IP of shop_api' weave "$(web_host)" trace web api:
 # These reports have services, policies, violations and flows.
 for number in 1 2; do assert_report_matches_schema $number; done
 
-# The network's option applies on all nodes, and a service's own label is a mistake.
+# The network's option applies on all nodes.
 network 1 public -o "$ALLOW=proxy:80"
-vip_service backend public 2 --label "$ALLOW=none"
-wait_for 5 has_warning 1 label-unknown 'has no effect on service backend'
+vip_service backend public 2
 for name in proxy intruder; do service $name public 1 --constraint node.hostname==host2; done
 wait_for 60 has_ready_tasks 2 backend 2
 wait_for 10 weave 2 trace proxy backend:80
 assert_exit 4 'nothing in the network option `proxy:80` matches' weave 2 trace intruder backend:80
 assert_denied 2 "$(task_container 2 intruder)" tcp "$(vip backend)" 80
 
+# A label on the service would leave its tasks open, so even a worker refuses them.
+d 1 service create -d --no-resolve-image --name misplaced --network public --restart-condition none \
+  --constraint node.role==worker --label "$ALLOW=none" lab >/dev/null
+has_task_error() { d 1 service ps --no-trunc "$1" | matches -F "$2"; } # SERVICE TEXT
+wait_for 60 has_task_error misplaced "the label $ALLOW has no effect on service misplaced; set"
+wait_for 5 has_warning 1 label-unknown 'has no effect on service misplaced'
+
 # A swarm creates a network whatever its options are, so the mistake must show elsewhere.
 network 1 mistyped -o works.weave.alow=none
 wait_for 10 has_warning 1 network-invalid 'no container can join network mistyped'
 d 1 service create -d --no-resolve-image --name refused --network mistyped --restart-condition none lab >/dev/null
-is_refused() { d 1 service ps --no-trunc refused | matches -F "did you mean $ALLOW?"; }
-wait_for 60 is_refused
+wait_for 60 has_task_error refused "did you mean $ALLOW?"
