@@ -28,6 +28,7 @@ pub mod subnet;
 pub mod suspects;
 pub mod swarm;
 pub mod task;
+pub mod text;
 pub mod throttle;
 pub mod tick;
 pub mod types;

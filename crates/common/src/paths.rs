@@ -61,11 +61,6 @@ impl Paths {
         self
     }
 
-    /// Returns whether the Docker socket is at its default path.
-    pub const fn has_default_docker_socket(&self) -> bool {
-        self.docker_socket.is_none()
-    }
-
     /// Returns the runtime directory, `/run`.
     pub fn run(&self) -> PathBuf {
         self.root.join("run")

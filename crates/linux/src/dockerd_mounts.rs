@@ -69,7 +69,7 @@ pub fn has_other_namespace() -> bool {
 }
 
 /// Device and inode number, which identify a file or a namespace (namespaces(7)).
-type FileId = (u64, u64);
+pub(super) type FileId = (u64, u64);
 
 /// A dockerd, or a containerd shim. With `--live-restore`, shims keep the mount namespace of a
 /// previous dockerd alive, and with it the sandboxes of the containers that it started.
@@ -134,14 +134,14 @@ impl Scan {
     }
 }
 
-fn command(pid: u32) -> Option<Vec<u8>> {
+pub(super) fn command(pid: u32) -> Option<Vec<u8>> {
     let name = fs::read(format!("/proc/{pid}/comm")).ok()?;
     Some(name.trim_ascii().to_vec())
 }
 
 /// Any process can choose its name, and the swarm's CA certificate is read through the one found
 /// here. Accept only root on the host: no containers and no rootless Docker.
-fn is_root_on_host(pid: u32) -> bool {
+pub(super) fn is_root_on_host(pid: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let is_root = status.lines().any(|line| line.starts_with("Uid:\t0\t"));
     let mut kinds = ["user", "pid", "net"].into_iter();
@@ -182,7 +182,7 @@ fn docker_processes() -> Vec<Process> {
 ///
 /// The result is `path` wherever possible, because a path below `/proc/PID` stops working when
 /// the process exits.
-fn resolve_in(pid: u32, path: &Path) -> PathBuf {
+pub(super) fn resolve_in(pid: u32, path: &Path) -> PathBuf {
     let inside = path_in(pid, path);
     match file_id(&inside) {
         Some(id) if Some(id) != file_id(path) => inside,
@@ -202,7 +202,7 @@ fn namespace(process: impl std::fmt::Display, kind: &str) -> Option<FileId> {
     file_id(Path::new(&format!("/proc/{process}/ns/{kind}")))
 }
 
-fn file_id(path: &Path) -> Option<FileId> {
+pub(super) fn file_id(path: &Path) -> Option<FileId> {
     let metadata = fs::metadata(path).ok()?;
     Some((metadata.dev(), metadata.ino()))
 }

@@ -12,6 +12,7 @@ pub mod cgroup;
 pub mod clock;
 pub mod conntrack;
 pub mod dockerd_mounts;
+pub mod dockerd_process;
 pub mod fd_store;
 pub mod fdb;
 pub mod igmp;

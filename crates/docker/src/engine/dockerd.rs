@@ -10,9 +10,10 @@ use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::Value;
 use thiserror::Error;
 use weave_common::paths::Paths;
-use weave_linux::dockerd_mounts;
+use weave_common::text;
 use weave_linux::interfaces::{self, DEFAULT_BRIDGE};
 use weave_linux::ip_version::LINK_LOCAL;
+use weave_linux::{dockerd_mounts, dockerd_process};
 
 /// The default for dockerd's `--config-file`.
 const CONFIG_FILE: &str = "/etc/docker/daemon.json";
@@ -118,12 +119,10 @@ pub(super) struct Dockerd {
 impl Dockerd {
     /// Finds the dockerd process.
     ///
-    /// With socket activation, the socket's peer credentials identify systemd rather than dockerd.
-    /// The PID file is therefore tried first, provided that the default socket is in use.
+    /// A socket that has been renamed is no longer listed under its path, so its peer is asked last.
     pub(super) fn find(paths: &Paths) -> io::Result<Self> {
-        if paths.has_default_docker_socket()
-            && let Ok(pid) = fs::read_to_string(paths.run().join("docker.pid"))
-            && let Some(daemon) = Self::from_pid(pid.trim())?
+        if let Some(pid) = dockerd_process::listening_at(&paths.docker_socket())
+            && let Some(daemon) = Self::from_pid(&pid.to_string())?
         {
             return Ok(daemon);
         }
@@ -172,9 +171,7 @@ impl Dockerd {
         let path = Path::new(named.unwrap_or(CONFIG_FILE));
 
         let config = match fs::read(dockerd_mounts::resolve(path)) {
-            // An empty file is equivalent to a missing one.
-            Ok(text) if text.trim_ascii().is_empty() => Ok(Value::Null),
-            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::other),
+            Ok(bytes) => parse_config(&bytes),
             Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {
                 Ok(Value::Null)
             }
@@ -240,6 +237,16 @@ impl Dockerd {
         let all = values.flat_map(|value| value.split(','));
         let all = all.chain(configured.filter_map(Value::as_str));
         all.filter_map(|text| text.parse().ok()).collect()
+    }
+}
+
+/// Parses a configuration file as dockerd does (moby, `daemon/config/config.go`,
+/// `getConflictFreeConfiguration`).
+fn parse_config(bytes: &[u8]) -> io::Result<Value> {
+    match text::decode(bytes).trim() {
+        // An empty file is equivalent to a missing one.
+        "" => Ok(Value::Null),
+        json => serde_json::from_str(json).map_err(io::Error::other),
     }
 }
 
@@ -318,5 +325,20 @@ mod tests {
             daemon.addresses("dns"),
             expected.map(|text| text.parse::<IpAddr>().unwrap())
         );
+    }
+
+    #[test]
+    fn the_configuration_file_may_have_a_byte_order_mark() {
+        for (json, expected) in [
+            (r#"{"ip": "::1"}"#, serde_json::json!({"ip": "::1"})),
+            ("", Value::Null),
+        ] {
+            let marked = format!("\u{feff}{json}\r\n");
+            let little = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [little, big, marked.into_bytes()] {
+                assert_eq!(parse_config(&bytes).unwrap(), expected);
+            }
+        }
     }
 }

@@ -31,7 +31,9 @@ pub use timestamp::Timestamp;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
+use weave_common::task::blocking;
 use weave_common::{http_client, lookup, tick};
+use weave_linux::dockerd_process;
 use zeroize::Zeroizing;
 
 use self::failures::Failures;
@@ -164,7 +166,24 @@ impl Engine {
                 sleep(RETRY_DELAY).await;
             } else {
                 tick::sleep(IDLE_RETRY_DELAY).await;
+                self.look_for_successor().await;
             }
+        }
+    }
+
+    /// Ends a shutdown if a new Engine is listening, which may have another PID file.
+    async fn look_for_successor(&self) {
+        // Without a PID file, the previous Engine has closed its socket.
+        if self.started().is_some() || !self.is_stopped().await {
+            return;
+        }
+
+        let socket = Arc::clone(&self.socket);
+        if blocking(move || dockerd_process::listening_at(&socket))
+            .await
+            .is_some()
+        {
+            *self.shutdown.lock().await = None;
         }
     }
 

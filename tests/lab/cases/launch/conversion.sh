@@ -129,7 +129,8 @@ network="internal: true, driver_opts: {works.weave.gateway: 'true'}" row 'a gate
 
 configure_docker '{"default-network-opts": {"bridge": {"com.docker.network.driver.mtu": "1400"}}}'
 also=$ROUTE_MTU row 'a default MTU' equal
-configure_docker "{\"default-network-opts\": {\"bridge\": {\"$BRIDGE.host_binding_ipv4\": \"127.0.0.1\"}}}"
+# dockerd accepts a byte order mark.
+configure_docker $'\xef\xbb\xbf'"{\"default-network-opts\": {\"bridge\": {\"$BRIDGE.host_binding_ipv4\": \"127.0.0.1\"}}}"
 row 'a default address for ports' refused works.weave.publish=127.0.0.1:8080:80
 web="ports: ['127.0.0.1:8080:80']" row 'a default address, and an explicit one' equal
 option $BRIDGE.host_binding_ipv4 0.0.0.0 equal

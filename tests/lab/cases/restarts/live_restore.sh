@@ -24,3 +24,10 @@ within 5 d 1 rm -f c1
 wait_for 5 no_ports_left 1
 run 1 c1 web --ip 10.40.0.10
 reaches 2 c2 10.40.0.10
+
+scenario 'the daemon finds a dockerd that returns with another PID file'
+lab dockerd 1 restart --live-restore --pidfile /run/dockerd.pid
+run 1 later web --ip 10.40.0.11
+wait_for 10 d 2 exec c2 getent ahostsv4 later
+# The lab needs that file to stop dockerd.
+on 1 ln -s dockerd.pid /run/docker.pid
