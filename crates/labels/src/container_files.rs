@@ -29,7 +29,7 @@ use weave_gateway::GATEWAY_LABELS;
 use weave_policy::{EGRESS, POLICY_LABELS};
 
 use super::keys::{self, Place};
-use super::starting::{self, StartingContainer};
+use super::starting::{self, HOSTNAME, StartingContainer};
 
 const HOST_CONFIG: &str = "hostconfig.json";
 
@@ -94,6 +94,11 @@ pub struct StoredContainer {
 }
 
 impl StoredContainer {
+    /// Returns whether the container has ever run. Otherwise, its start time is Go's zero time.
+    pub fn has_started(&self) -> bool {
+        !self.started_at.is_empty() && !self.started_at.starts_with("0001-")
+    }
+
     /// Reads the container whose network namespace is at `sandbox` from the data root.
     pub(super) fn of_sandbox(root: &Path, sandbox: &Path) -> io::Result<Self> {
         let sandbox = sandbox.file_name().unwrap_or_default().to_string_lossy();
@@ -227,8 +232,13 @@ impl ContainerFiles {
                 continue;
             }
             let config = match abridge::read_file(&directory.join(&id).join(CONFIG)) {
-                // The container is being created or removed.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                // The container is being created or removed, unless Docker has begun to start it.
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound
+                        && !directory.join(&id).join(HOSTNAME).exists() =>
+                {
+                    continue;
+                }
                 Err(error) => {
                     debug!(%error, ?id, "failed to read the configuration of a container");
                     has_unreadable = true;

@@ -20,6 +20,9 @@ use weave_docker::data_root::CONFIG;
 
 use super::endpoint_config;
 
+/// The file that Docker writes when it begins to start a container.
+pub(super) const HOSTNAME: &str = "hostname";
+
 /// How the configuration of a running container describes it, within its first [`HEAD_BYTES`].
 const RUNNING: &str = r#""State":{"Running":true,"Paused":false,"Restarting":false"#;
 const HEAD_BYTES: u64 = 128;
@@ -54,7 +57,7 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<StartingContainer>> {
         let directory = entry?.path();
         let config = directory.join(CONFIG);
         let (Some(began), Some(saved)) =
-            (changed_at(&directory.join("hostname")), changed_at(&config))
+            (changed_at(&directory.join(HOSTNAME)), changed_at(&config))
         else {
             continue;
         };

@@ -97,6 +97,11 @@ impl Workloads {
         }
     }
 
+    /// Returns whether the Engine's API is up, however slowly it responds.
+    pub fn is_connected(&self) -> bool {
+        *self.is_connected.borrow()
+    }
+
     /// Subscribes to the sandboxes of the containers that try to join a network.
     pub fn joins(&self) -> broadcast::Receiver<PathBuf> {
         self.joins.subscribe()
@@ -123,7 +128,7 @@ impl Workloads {
             let _ = self.joins.send(sandbox.to_owned());
         }
 
-        let is_connected = *self.is_connected.borrow();
+        let is_connected = self.is_connected();
         if is_connected && !needs_identity && self.is_host_unlabelled().await {
             return Ok(Joining {
                 id: None,
@@ -630,6 +635,17 @@ mod tests {
         assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
         fs::remove_dir_all(dir.path().join("var")).unwrap();
         assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
+    }
+
+    #[tokio::test]
+    async fn without_docker_a_container_that_has_no_configuration_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
+        write(dir.path(), "containers/c1/hostconfig.json", "{}");
+        assert_eq!(look_up(&workloads).await, Workload::default());
+
+        write(dir.path(), "containers/c1/hostname", "c1");
+        assert!(join(&workloads).await.is_err());
     }
 
     #[tokio::test]

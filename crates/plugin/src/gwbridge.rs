@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::json;
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 use weave_common::subnet::overlap;
 use weave_common::task::blocking;
 use weave_common::types::NetworkId;
@@ -54,8 +54,7 @@ pub(super) struct Binding {
     host_port: u16,
 }
 
-/// Why a container's ports would be more open than on a bridge network. Each has the remedy that
-/// publishes them as the bridge would.
+/// Why a container's ports would or might be more open than on a bridge network, with the remedy.
 #[derive(Debug, PartialEq, Eq, Error)]
 pub(super) enum OpenPorts {
     #[error(
@@ -69,6 +68,11 @@ pub(super) enum OpenPorts {
          default {HOST_BINDING} in daemon.json; put an address in front of each port, or {0}"
     )]
     Unbound(String),
+    #[error(
+        "cannot tell at which address Docker publishes the container's ports by default: {0}; \
+         correct that, or put an address in front of each port"
+    )]
+    UnknownDefault(String),
 }
 
 impl Drivers {
@@ -93,12 +97,22 @@ impl Drivers {
         let paths = self.paths.clone();
         let read = move || (dockerd::bridge_defaults(&paths), bridge_subnets());
         let (defaults, subnets) = blocking(read).await;
-        let defaults = defaults.unwrap_or_default();
+        let needs_default = bindings.iter().any(|one| one.host_ip.is_empty());
+        let defaults = match defaults {
+            Ok(defaults) => defaults,
+            Err(error) if needs_default && !spec.segment().is_swarm() => {
+                return Err(OpenPorts::UnknownDefault(error.to_string()));
+            }
+            Err(error) => {
+                debug!(%error, "failed to read Docker's defaults for bridges");
+                BridgeDefaults::default()
+            }
+        };
 
         let has_ipv6 = subnets.iter().any(|subnet| subnet.addr().is_ipv6());
         if !spec.segment().is_swarm() {
             for fault in faults(&spec, bindings, &defaults, has_ipv6) {
-                if self.is_confirmed(&fault, sandbox, &defaults).await {
+                if self.may_apply(&fault, sandbox, &defaults).await {
                     return Err(fault);
                 }
             }
@@ -119,22 +133,32 @@ impl Drivers {
         Ok(())
     }
 
-    /// Returns whether the container's ports will really take a bridge that has the fault.
+    /// Returns whether the container's ports may take a bridge that has the fault. They may, unless
+    /// Docker's files and its API show otherwise.
     ///
-    /// While dockerd starts, it does not say. Those containers were accepted before, and must not stay
-    /// down for lack of an answer.
-    async fn is_confirmed(
+    /// The API does not respond while dockerd restarts its containers. Those were accepted before, and
+    /// must not stay down for lack of a response.
+    async fn may_apply(
         &self,
         fault: &OpenPorts,
         sandbox: &Path,
         defaults: &BridgeDefaults,
     ) -> bool {
-        let Ok(container) = self.workloads.stored(None, sandbox).await else {
-            return false;
+        let container = match self.workloads.stored(None, sandbox).await {
+            Ok(container) => container,
+            Err(error) => {
+                warn!(%error, "failed to read the container's networks; refusing its ports");
+                return true;
+            }
         };
         let engine = self.engine.clone().with_timeout(QUERY_TIMEOUT);
-        let Ok(networks) = engine.all_networks().await else {
-            return false;
+        let networks = match engine.all_networks().await {
+            Ok(networks) => networks,
+            Err(_) if container.has_started() && !self.workloads.is_connected() => return false,
+            Err(error) => {
+                warn!(%error, "failed to list Docker's networks; refusing the container's ports");
+                return true;
+            }
         };
 
         for network in networks {
@@ -312,9 +336,13 @@ fn host_routes() -> io::Result<Vec<IpNet>> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use weave_docker::engine::Engine;
     use weave_network::Pool;
 
     use super::*;
+    use crate::tests::doubles::drivers;
 
     fn check(subnet: &str, host_ip: &str, defaults: &BridgeDefaults) -> Vec<OpenPorts> {
         let spec = NetworkSpec {
@@ -358,5 +386,32 @@ mod tests {
         let refusal = [OpenPorts::Unbound(label("127.0.0.1:2525:25"))];
         assert_eq!(check("10.0.0.0/24", "", &defaults), refusal);
         assert_eq!(check("10.0.0.0/24", "0.0.0.0", &defaults), []);
+    }
+
+    #[tokio::test]
+    async fn a_fault_applies_unless_docker_shows_otherwise() {
+        let (drivers, guards) = drivers(Engine::new("/nonexistent"));
+        let (fault, defaults) = (OpenPorts::Unbound(String::new()), BridgeDefaults::default());
+        let sandbox = Path::new("/run/docker/netns/s1");
+        assert!(
+            drivers.may_apply(&fault, sandbox, &defaults).await,
+            "no files"
+        );
+
+        let config = r#"{"Name":"/db","Image":"i1","State":{"StartedAt":"2026-01-01T00:00:00Z"}}"#;
+        for (name, contents) in [
+            ("network/files/local-kv.db", r#"{"ID":"s1","Cid":"db"}"#),
+            ("containers/db/config.v2.json", config),
+            ("containers/db/hostconfig.json", r#"{"Dns":["192.0.2.1"]}"#),
+        ] {
+            let path = guards.0.dir.path().join("var/lib/docker").join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, contents).unwrap();
+        }
+        drivers.workloads.stored(None, sandbox).await.unwrap();
+        assert!(
+            drivers.may_apply(&fault, sandbox, &defaults).await,
+            "no response"
+        );
     }
 }

@@ -198,6 +198,12 @@ impl Plugin {
 
     /// Replaces the recorded address space names and pool IDs with ours.
     fn translate(&self, mut request: Value) -> Value {
+        // There is no dockerd whose default address the driver could look up.
+        let ports = request.pointer_mut("/Options/com.docker.network.portmap");
+        for port in ports.and_then(Value::as_array_mut).into_iter().flatten() {
+            port["HostIP"] = json!("0.0.0.0");
+        }
+
         if let Some(space) = request["AddressSpace"].as_str() {
             let kind = if space.ends_with("global") {
                 "global"

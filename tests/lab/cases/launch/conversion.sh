@@ -148,6 +148,9 @@ configure_docker '{"ip": "127.0.0.1", "icc": false, "mtu": 1400}'
 row 'settings for the default bridge only' equal
 
 configure_docker '{}'
+on 1 sh -c 'echo "{" >/etc/docker/daemon.json'
+row 'an unreadable daemon.json' refused 'cannot tell at which address'
+on 1 sh -c 'echo "{}" >/etc/docker/daemon.json'
 d 1 network rm docker_gwbridge >/dev/null
 d 1 network create -o $BRIDGE.name=docker_gwbridge docker_gwbridge >/dev/null
 row 'a docker_gwbridge that isolates nothing' warned bridge-defaults enable_icc=false
