@@ -29,6 +29,7 @@ mod inspect;
 mod links;
 mod listener;
 mod networks;
+mod ports;
 mod rewrite;
 mod selection;
 mod start;

@@ -13,13 +13,15 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 use weave_common::paths::Paths;
+use weave_common::task::blocking;
 use weave_config::Settings;
-use weave_docker::engine::{Engine, EngineError, found, parse_version};
+use weave_docker::engine::{Engine, EngineError, dockerd, found, parse_version};
 use weave_plugin::default_network;
 
 use super::create::Placement;
+use super::fields::object_mut;
 use super::links::{Link, without_link};
-use super::{ApiError, create, inspect, networks, selection, start};
+use super::{ApiError, create, inspect, networks, ports, selection, start};
 
 /// First API version in which `start` has no body.
 const START_WITHOUT_BODY: (u16, u16) = (1, 24);
@@ -209,6 +211,8 @@ impl Rewriter {
             return Ok(None);
         };
 
+        self.bind_ports(object_mut(body, "HostConfig")).await?;
+
         let mut placements =
             networks::place(&self.engine, settings.default_subnet(), &specs).await?;
         for placement in &mut placements {
@@ -227,6 +231,28 @@ impl Rewriter {
             create::join_hostname(body);
         }
         Ok(Some(remaining))
+    }
+
+    /// Gives a container's ports the address that they would have on the default bridge.
+    async fn bind_ports(&self, host_config: &mut Map<String, Value>) -> Result<(), ApiError> {
+        if !ports::needs_address(host_config) {
+            return Ok(());
+        }
+
+        let paths = self.paths.clone();
+        match blocking(move || dockerd::default_bind_address(&paths)).await {
+            Ok(None) => Ok(()),
+            Ok(Some(address)) => {
+                ports::bind(host_config, address).map_err(|error| ApiError::new(400, error))
+            }
+            Err(error) => {
+                let text = format!(
+                    "cannot tell at which address Docker publishes the container's ports by \
+                     default: {error}; correct that, or put an address in front of each port"
+                );
+                Err(ApiError::new(500, text))
+            }
+        }
     }
 
     async fn has_userns(&self) -> bool {
@@ -292,6 +318,7 @@ impl Rewriter {
         }
 
         start::preserve_network(requested, current).map_err(|error| ApiError::new(400, error))?;
+        self.bind_ports(requested).await?;
         Ok(Value::Object(body).to_string().into())
     }
 

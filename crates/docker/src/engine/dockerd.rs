@@ -1,7 +1,7 @@
 //! Reads the settings that the Engine API does not report from the dockerd process.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -93,6 +93,16 @@ pub fn bridge_defaults(paths: &Paths) -> io::Result<BridgeDefaults> {
         options,
         lacks_proxy: daemon.switch("userland-proxy") == Some(false),
     })
+}
+
+/// Returns the host's address for the ports that name none on the default bridge, unless that is all
+/// addresses.
+///
+/// # Errors
+/// Fails like [`name_servers`].
+pub fn default_bind_address(paths: &Paths) -> io::Result<Option<IpAddr>> {
+    let address = Dockerd::with_config(paths)?.addresses("ip").pop();
+    Ok(address.filter(|address| *address != Ipv4Addr::UNSPECIFIED))
 }
 
 /// Returns the value of `default-stop-timeout` in seconds, if it is set. The API does not report it.

@@ -82,11 +82,16 @@ restart_plugin 1
 wait_for 15 p 1 version
 # Engine shutdown must not block on a driver that was stopped before the containers.
 within 10 lab dockerd 1 stop
-lab dockerd 1 start
+lab dockerd 1 start --ip 127.0.0.1
 wait_for 30 running 1 c1
 wait_for 15 has_connections 1 1
 one=$(address 1 c1 weave)
 wait_for 10 reaches 2 c2 "$one"
 wait_for 5 names 2 c2 c1 "$one"
 wait_for 10 p 1 version
+
+scenario "Docker's default address for ports still applies"
+p 1 run -d --name private -p 8080:80 -p 0.0.0.0:8081:81 lab >/dev/null
+assert_eq "$(d 1 port private 80) $(d 1 port private 81)" '127.0.0.1:8080 0.0.0.0:8081'
+assert_refused 'publish each port with -p' p 1 run --rm -P lab true
 launch_down
