@@ -44,8 +44,8 @@ pub enum AttachCommand {
         /// Do not masquerade (NAT) traffic between an address's subnet and other networks
         #[arg(long = "without-masquerade", action = ArgAction::SetFalse)]
         masquerade: bool,
-        /// Docker networks, or addresses: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default` (the
-        /// default)
+        /// Docker networks (default: the default subnet), or addresses, to which this host also routes
+        /// other clients: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default`
         #[arg(value_name = "NETWORK")]
         addresses: Vec<Target>,
     },

@@ -25,8 +25,18 @@ impl Shared {
     ) -> Result<Vec<IpNet>, AttachError> {
         let (names, specs) = split(targets);
 
+        // Only an address asks the host to route. Docker's bridges would get in too.
+        if specs.is_empty() && names.is_empty() {
+            let request = Attachment {
+                masquerade: false,
+                is_for_host_only: true,
+                ..request.clone()
+            };
+            return self.add(&request, specs).await;
+        }
+
         let mut addresses = Vec::new();
-        if !specs.is_empty() || names.is_empty() {
+        if !specs.is_empty() {
             addresses = self.add(request, specs).await?;
         }
         for name in names {
@@ -95,6 +105,7 @@ impl Shared {
             // The network is for the host alone, and nothing is forwarded to it. NAT stays on
             // only where an earlier command has asked for it by address.
             masquerade: request.masquerade && current.iter().any(|known| known.masquerade),
+            is_for_host_only: current.iter().any(|known| known.is_for_host_only),
             docker_network: Some(DockerNetwork {
                 name: network.name,
                 spec,

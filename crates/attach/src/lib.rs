@@ -423,12 +423,12 @@ fn masqueraded(all: &[Attachment]) -> BTreeSet<IpNet> {
     on_host.map(|a| a.address).collect()
 }
 
-/// Returns the interfaces that only the host itself may use: those of networks exposed by name.
+/// Returns the interfaces that only the host itself may use: those not exposed by an address.
 fn isolated(all: &[Attachment]) -> BTreeSet<String> {
-    let named = all
-        .iter()
-        .filter(|a| a.docker_network.is_some() && !a.masquerade);
-    named.map(|a| a.interface.clone()).collect()
+    all.iter()
+        .filter(|a| a.is_for_host_only || (a.docker_network.is_some() && !a.masquerade))
+        .map(|a| a.interface.clone())
+        .collect()
 }
 
 fn no_such_container(name: &str) -> AttachError {

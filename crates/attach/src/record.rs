@@ -39,6 +39,9 @@ pub(super) struct Attachment {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) docker_network: Option<DockerNetwork>,
     pub(super) masquerade: bool,
+    /// Whether nothing is forwarded from or to the host's interface.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_for_host_only: bool,
     /// Whether to add the multicast route, unless another interface of the container has it.
     pub(super) multicast: bool,
     pub(super) naming: Naming,

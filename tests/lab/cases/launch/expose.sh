@@ -93,4 +93,16 @@ assert_refused 'address of a host' weave 1 expose 10.41.0.0/16
 assert_refused '/30 or larger' weave 1 expose net:10.41.0.0/31
 weave 1 hide
 assert_omits ' vethweave' on 1 ip -o link show type veth
+
+scenario "without an address, the host gets in, but not the containers of its bridges"
+run 2 inner weave
+run 1 bridged bridge
+inner=$(address 2 inner weave)
+weave 1 expose net:default >/dev/null
+wait_for 5 reaches 1 bridged "$inner"
+for network in '' weave; do
+  weave 1 expose $network >/dev/null
+  wait_for 5 on 1 ping -c 1 -W 5 "$inner"
+  reaches_not 1 bridged "$inner"
+done
 launch_down

@@ -24,7 +24,7 @@ for number in 1 2; do
   wait_for 15 has_weave_network $number
   dns_run $number "web$number" weave
   d $number exec -d "web$number" socat TCP-LISTEN:80,fork,reuseaddr PIPE
-  weave $number expose >/dev/null
+  weave $number expose net:default >/dev/null
   weave $number stop
 done
 

@@ -39,7 +39,7 @@ RENAME+="s/vp${endpoint:0:12}/vp-app/g;"
 assert_listing weave-egress on 1 ip netns exec weave-gw3
 LISTING=weave-egress-ports assert_listing weave-egress on 1 ip netns exec weave
 
-weave 1 expose >/dev/null
+weave 1 expose net:default >/dev/null
 weave 1 expose shop >/dev/null
 RENAME='s/saddr [0-9.]+ /saddr EXPOSED /' assert_listing weave-expose on 1
 weave 1 hide >/dev/null

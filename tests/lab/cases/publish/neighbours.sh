@@ -14,7 +14,7 @@ backend 1 web weave --label "$PUBLISH=80"
 assert_response 'admin 169.254.64.1' on 1 'tcp 127.0.0.1 8080'
 
 scenario 'network managers ignore the names of our interfaces, and `weave ps` lists only containers'
-weave 1 expose >/dev/null
+weave 1 expose net:default >/dev/null
 assert_empty on 1 sh -c "ip -o link show type veth | sed '/: eth0@/d; /: veth/d'"
 assert_omits '^gw-' weave 1 ps
 
