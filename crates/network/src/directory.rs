@@ -85,10 +85,18 @@ impl NetworkDirectory {
 
     /// Returns the networks on other hosts whose subnets overlap `subnet`, with their names.
     pub fn overlapping(&self, subnet: &IpNet) -> Vec<(String, NetworkRecord)> {
+        self.filter(|record| record.subnets.iter().any(|other| overlap(other, subnet)))
+    }
+
+    /// Returns the networks on other hosts that satisfy `predicate`, with their names.
+    pub fn filter(
+        &self,
+        predicate: impl Fn(&NetworkRecord) -> bool,
+    ) -> Vec<(String, NetworkRecord)> {
         let mut found = Vec::new();
         for (name, value) in self.hosts.lock().values().flat_map(Records::iter) {
             if let Some(record) = NetworkRecord::decode(value)
-                && record.subnets.iter().any(|other| overlap(other, subnet))
+                && predicate(&record)
             {
                 found.push((String::from_utf8_lossy(name).into_owned(), record));
             }

@@ -102,6 +102,11 @@ impl NetworkSpec {
         }
     }
 
+    /// Returns whether the network's subnets select its segment.
+    pub fn is_shared_by_subnets(&self) -> bool {
+        self.segment() == SegmentId::of_subnets(self.subnets())
+    }
+
     fn is_swarm(&self) -> bool {
         self.options.vni.is_some()
     }
@@ -184,6 +189,10 @@ pub struct NetworkOptions {
     /// `works.weave.gateway`: containers have their default route through our gateway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway: bool,
+    /// Whether the network's name and labels, which Docker does not pass to a driver, must still be
+    /// checked before it gets its first endpoint.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
     /// The options for network policy.
     #[serde(flatten)]
     pub access: AccessOptions,

@@ -258,6 +258,14 @@ impl Networks {
         self.save_definitions().await
     }
 
+    /// Records that a network is no longer [unchecked](crate::NetworkOptions::is_unchecked).
+    pub async fn set_checked(&self, id: &NetworkId) -> Result<(), NetworkError> {
+        self.with_state(|state| state.handle_checked(id))?;
+        // A full disk must not keep the container from starting.
+        warn_unsaved(self.save_definitions().await);
+        Ok(())
+    }
+
     /// Returns a network's definition, or `None` if the network is unknown.
     pub fn spec(&self, id: &NetworkId) -> Option<NetworkSpec> {
         self.with_state(|state| state.local().network(id).cloned())

@@ -98,6 +98,11 @@ impl Drivers {
             .await?;
         spec.options.sharing = sharing;
 
+        // A swarm creates its networks whenever a node needs them, and gives each its own segment.
+        let known = self.networks.spec(&spec.id);
+        spec.options.is_unchecked =
+            spec.options.vni.is_none() && known.is_none_or(|known| known.options.is_unchecked);
+
         self.ipam
             .bind_pools(&created.identified, &spec.id, &spec.segment())
             .await?;
@@ -123,7 +128,12 @@ impl Drivers {
         request: wire::EndpointRequest,
     ) -> Result<Value, CallError> {
         let spec = endpoint_spec(&request)?;
-        self.sharing().decide_before_use(&spec.network).await?;
+        match self.sharing().prepare_for_use(&spec.network).await {
+            // dockerd is restarting a container, so the network has been used, although a full disk or
+            // a restored backup has lost that fact.
+            Err(CallError::Unchecked { .. }) if !self.workloads.is_connected() => {}
+            result => result?,
+        }
         self.check_reuse(&spec).await?;
 
         let create = || self.networks.create_endpoint(spec.clone());

@@ -134,6 +134,26 @@ pub enum CallError {
         /// The error from Docker's API.
         source: EngineError,
     },
+    /// Docker's definition is needed to check a new network, and fetching it failed.
+    #[error("cannot check network {network}, because querying Docker failed: {source}; try again")]
+    Unchecked {
+        /// The network's identifier.
+        network: NetworkId,
+        /// The error from Docker's API.
+        source: EngineError,
+    },
+    /// Equal subnets would join two networks that have different names.
+    #[error(
+        "network {network} has the same subnet as network {other}, so their containers would reach \
+         each other; recreate it with another subnet or, to join them, recreate both with the same \
+         `-o works.weave.network=NAME`"
+    )]
+    MergedNetwork {
+        /// The network's name.
+        network: String,
+        /// The name and the host of the other network.
+        other: String,
+    },
     /// A network is confined to this host, although its name suggests that it spans hosts.
     #[error(
         "network {network} is separate from the network of the same name on host {host}, because \

@@ -11,6 +11,7 @@ pub mod driver;
 mod egress;
 mod error;
 pub mod failed_starts;
+mod first_use;
 mod fixed_ip;
 pub mod fixed_owners;
 mod gwbridge;

@@ -148,6 +148,7 @@ pub fn parse_options(options: &BTreeMap<String, String>) -> Result<NetworkOption
         for_attachments: false,
         sharing: Sharing::default(),
         internal: false,
+        is_unchecked: false,
     })
 }
 

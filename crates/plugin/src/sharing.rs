@@ -1,7 +1,7 @@
 //! Decides which networks on other hosts share the segment of a local-scope network.
 //!
-//! Networks are one only if the user gave them the same name option or the same subnets. Every
-//! Engine chooses the same subnets in the same order, so an equal choice would join unrelated
+//! Networks are one only if the user gave them the same name option, or the same name and subnets.
+//! Every Engine chooses the same subnets in the same order, so an equal choice would join unrelated
 //! networks. A network with such a subnet is therefore confined to its host.
 //!
 //! Docker tells a network driver neither the network's name nor who chose its subnets, and its API
@@ -20,7 +20,7 @@ use weave_ipam::{Ipam, SubnetOrigin};
 use weave_network::{NetworkError, NetworkSpec, Networks, Sharing, VNI_OPTION};
 
 use super::error::CallError;
-use super::{network_spec, wire};
+use super::{first_use, network_spec, wire};
 
 /// The address space of local networks in Docker's built-in IPAM driver.
 const BUILTIN_ADDRESS_SPACE: &str = "LocalDefault";
@@ -93,12 +93,22 @@ impl SharingResolver<'_> {
         })
     }
 
+    /// Decides the sharing of a network that is about to get an endpoint, and checks a new one.
+    ///
+    /// # Errors
+    /// Fails if the network must not be used, or if Docker does not respond. A network that has had an
+    /// endpoint is never refused.
+    pub(super) async fn prepare_for_use(self, id: &NetworkId) -> Result<(), CallError> {
+        self.decide_before_use(id).await?;
+        first_use::check(&self.engine(), self.networks, id).await
+    }
+
     /// Decides the sharing of a network that is about to get an endpoint, if that is still open.
     ///
     /// # Errors
     /// Fails if Docker does not respond, or if the network would be confined to this host although
     /// another host has one of the same name. A network that has had an endpoint is never refused.
-    pub(super) async fn decide_before_use(self, id: &NetworkId) -> Result<(), CallError> {
+    async fn decide_before_use(self, id: &NetworkId) -> Result<(), CallError> {
         let sharing = self.networks.spec(id).map(|spec| spec.options.sharing);
         let Some(Sharing::Undecided { choosable, .. }) = sharing else {
             return Ok(());
@@ -149,7 +159,7 @@ impl SharingResolver<'_> {
         }
 
         let id = network_spec::network_id(&network.id)?;
-        self.decide_before_use(&id).await?;
+        self.prepare_for_use(&id).await?;
         Ok(self.networks.spec(&id))
     }
 

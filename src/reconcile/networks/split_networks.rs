@@ -1,5 +1,5 @@
 //! Publishes this host's networks by name, and warns if the containers on one of them cannot
-//! reach those on another host's network of the same name.
+//! reach those on another host's network of the same name, or can reach those on one of another name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,8 +18,9 @@ use weave_plugin::default_network::is_automatic;
 use weave_plugin::network_spec;
 use weave_plugin::sharing::SharingResolver;
 
-/// The subject of the warning.
+/// The subjects of the warnings.
 const SUBJECT: &str = "networks of the same name";
+const MERGED_SUBJECT: &str = "networks of the same subnet";
 
 /// Interval for looking at the services on networks that are separate from their namesakes.
 const SERVICES_INTERVAL: Duration = Duration::from_secs(4);
@@ -104,6 +105,7 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
             let records = published.map(|(name, (_, record))| (name, record.encode()));
             deps.mesh.set_records(Kind::NETWORK, &records.collect());
         }
+        deps.warnings.note(MERGED_SUBJECT, merged(&deps, &local));
         separate = separate_namesakes(&deps, &local);
         deps.warnings
             .note(SUBJECT, warning(&deps, &local, &separate));
@@ -153,6 +155,37 @@ async fn local_networks(deps: &Dependencies, listed: Vec<Network>) -> LocalNetwo
         local.insert(network.name.clone(), (network, record));
     }
     local
+}
+
+/// Warns about a network that only its subnets join to one of another name. The driver cannot refuse
+/// that if both were in use before their hosts were connected.
+fn merged(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
+    let mut names = BTreeMap::new();
+    let mut others = Vec::new();
+    for (name, (_, own)) in local {
+        if own.segment == SegmentId::of_subnets(own.subnets.iter().copied()) {
+            names.entry(&own.segment).or_insert(name);
+            others.push((name.clone(), own.clone()));
+        }
+    }
+    if names.is_empty() {
+        return None;
+    }
+
+    let directory = deps.networks.directory();
+    others.extend(directory.filter(|other| names.contains_key(&other.segment)));
+    let (other, record) = others
+        .iter()
+        .find(|(other, record)| names[&record.segment] != other)?;
+
+    let message = format!(
+        "network {} has the same subnet as network {other} on host {}, so they are not isolated \
+         from each other",
+        names[&record.segment], record.host
+    );
+    let remedy = "recreate one with another subnet or, to join them, recreate both with the same \
+                  `-o works.weave.network=NAME`";
+    Some(Warning::new(Code::NETWORK_MERGED, message, remedy))
 }
 
 fn separate_namesakes(deps: &Dependencies, local: &LocalNetworks) -> Vec<Namesake> {

@@ -427,6 +427,15 @@ impl NetworkState {
         Ok(())
     }
 
+    /// Records that a network's definition has been checked.
+    pub(super) fn handle_checked(&mut self, id: &NetworkId) -> Result<(), NetworkError> {
+        if let Some(mut spec) = self.local.network(id).cloned() {
+            spec.options.is_unchecked = false;
+            self.handle_create_network(spec)?;
+        }
+        Ok(())
+    }
+
     /// Removes a network and its remaining endpoints. Returns whether the network existed.
     pub(super) fn handle_delete_network(&mut self, id: &NetworkId) -> bool {
         let Some((segment, endpoints)) = self.local.remove_network(id) else {
