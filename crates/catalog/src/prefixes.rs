@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 pub use weave_common::labels::keys::CATALOG;
+use weave_common::text;
 use weave_common::types::{ParseError, parse_bool};
 
 /// Maximum length of the option's value in bytes, which is enough for a dozen tools.
@@ -42,17 +43,14 @@ impl FromStr for Prefixes {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let prefixes: BTreeSet<_> = text
-            .split(',')
-            .map(|prefix| prefix.trim().to_ascii_lowercase())
-            .collect();
+        let prefixes: BTreeSet<_> = text::entries(text).map(str::to_ascii_lowercase).collect();
 
         // Most of our options are switches, and `true` would silently match nothing.
         let is_valid = |prefix: &String| {
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
-            !prefix.is_empty() && prefix.chars().all(is_allowed) && parse_bool(prefix).is_err()
+            prefix.chars().all(is_allowed) && parse_bool(prefix).is_err()
         };
-        if text.len() > MAX_LEN || !prefixes.iter().all(is_valid) {
+        if text.len() > MAX_LEN || prefixes.is_empty() || !prefixes.iter().all(is_valid) {
             let expected = "up to 256 characters of label prefixes, like traefik.,prometheus.";
             return Err(ParseError::new(expected, text));
         }
@@ -95,14 +93,7 @@ mod tests {
 
     #[test]
     fn values_that_would_match_everything_or_nothing_are_refused() {
-        for text in [
-            "",
-            "traefik.,",
-            "traefik.*",
-            "a. b.",
-            "true",
-            &"a".repeat(257),
-        ] {
+        for text in ["", ",", "traefik.*", "a. b.", "true", &"a".repeat(257)] {
             assert!(text.parse::<Prefixes>().is_err(), "{text}");
         }
     }

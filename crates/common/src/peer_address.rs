@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use crate::text;
 use crate::types::{ParseError, as_text};
 
 /// Maximum length of a hostname in text form, without the trailing dot (RFC 1035, section 2.3.4).
@@ -63,6 +64,19 @@ impl FromStr for PeerAddress {
             )
         })
     }
+}
+
+/// Parses a file that lists peers. `#` starts a comment.
+///
+/// # Errors
+/// Fails on the first malformed address.
+pub fn parse_file(bytes: &[u8]) -> Result<Vec<PeerAddress>, ParseError> {
+    let contents = text::decode(bytes);
+    let words = contents
+        .lines()
+        .map(|line| line.split_once('#').map_or(line, |(content, _)| content))
+        .flat_map(text::words);
+    words.map(str::parse).collect()
 }
 
 /// Parses a nonzero port number. Only digits are accepted, without a sign.

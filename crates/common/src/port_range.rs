@@ -57,15 +57,17 @@ impl PortRange {
 /// Parses `FIRST[-LAST]`.
 pub fn parse_numbers(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    let (first, last) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
     (first != 0 && first <= last).then_some((first, last))
 }
 
-/// Removes the optional `/tcp` or `/udp` from the end of `text`, and returns whether it was `/udp`.
+/// Removes the optional `/tcp` or `/udp`, in any case, from the end of `text`, and returns whether it
+/// was `/udp`.
 pub fn split_protocol(text: &str) -> (&str, bool) {
-    match text.strip_suffix("/udp") {
-        Some(rest) => (rest, true),
-        None => (text.strip_suffix("/tcp").unwrap_or(text), false),
+    match text.rsplit_once('/') {
+        Some((rest, protocol)) if protocol.eq_ignore_ascii_case("udp") => (rest, true),
+        Some((rest, protocol)) if protocol.eq_ignore_ascii_case("tcp") => (rest, false),
+        _ => (text, false),
     }
 }
 

@@ -7,3 +7,31 @@ use std::borrow::Cow;
 pub fn decode(bytes: &[u8]) -> Cow<'_, str> {
     encoding_rs::UTF_8.decode(bytes).0
 }
+
+/// Returns the value of a label or an option without the white space and the quotes around it. The
+/// list syntax of Compose and `--label-file` both keep quotes.
+pub fn unquote(text: &str) -> &str {
+    let text = text.trim();
+    for quote in ['"', '\''] {
+        if let Some(inner) = text
+            .strip_prefix(quote)
+            .and_then(|rest| rest.strip_suffix(quote))
+        {
+            return inner.trim();
+        }
+    }
+    text
+}
+
+/// Splits a list at commas and line breaks. Its entries may contain spaces.
+pub fn entries(list: &str) -> impl Iterator<Item = &str> + Clone {
+    unquote(list)
+        .split([',', '\n'])
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+}
+
+/// Splits a list at commas and any white space.
+pub fn words(list: &str) -> impl Iterator<Item = &str> + Clone {
+    entries(list).flat_map(str::split_whitespace)
+}

@@ -44,7 +44,7 @@ impl ParseError {
 /// # Errors
 /// Fails unless `text` is `true`, `1`, `yes` or `on`, or their opposite, in any case.
 pub fn parse_bool(text: &str) -> Result<bool, ParseError> {
-    match text.to_ascii_lowercase().as_str() {
+    match crate::text::unquote(text).to_ascii_lowercase().as_str() {
         "true" | "1" | "yes" | "on" => Ok(true),
         "false" | "0" | "no" | "off" => Ok(false),
         _ => Err(ParseError::new("true or false", text)),

@@ -13,6 +13,7 @@ use weave_common::port_range::{
     MAX_PUBLISHED_ENTRIES, MAX_PUBLISHED_PORTS, PortRange, parse_numbers, split_protocol,
 };
 use weave_common::subnet::overlap;
+use weave_common::text;
 use weave_common::types::{ParseError, as_text, parse_bool};
 use weave_policy::{Allowlist, EGRESS, Identity, Protocol};
 
@@ -215,8 +216,7 @@ as_text!(PublishedPort);
 /// Parses the value of [`PUBLISH`]. Entries are separated by commas or spaces.
 fn parse_list(text: &str) -> Result<Vec<(PublishedPort, u16)>, ParseError> {
     let mut ports: Vec<(PublishedPort, u16)> = Vec::new();
-    let entries = text.split(|c: char| c == ',' || c.is_whitespace());
-    for entry in entries.filter(|entry| !entry.is_empty()) {
+    for entry in text::words(&text.replace(": ", ":")) {
         let (port, target) =
             parse_entry(entry).ok_or_else(|| ParseError::new(ENTRY_FORMAT, entry))?;
         if ports.iter().any(|(other, _)| other.overlaps(&port)) {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 use weave_catalog::{CATALOG, Prefixes};
+use weave_common::text::unquote;
 use weave_common::types::{self, NetworkId, ParseError};
 use weave_docker::engine;
 use weave_gateway::GATEWAY;
@@ -191,7 +192,7 @@ fn parse_prefix(text: &str) -> Result<String, NetworkError> {
 }
 
 fn parse_multicast(text: &str) -> Result<bool, NetworkError> {
-    match text {
+    match unquote(text) {
         // Weave Net documented `--opt works.weave.multicast` without a value.
         "" => Ok(true),
         text => parse_bool(MULTICAST_OPTION, text),
@@ -275,7 +276,7 @@ pub(super) fn parse_segment(text: &str) -> Result<String, NetworkError> {
 }
 
 fn parse_mtu(text: &str) -> Result<u16, NetworkError> {
-    match text.parse::<u16>() {
+    match unquote(text).parse::<u16>() {
         Ok(mtu) if mtu >= MIN_MTU => Ok(mtu),
         _ => Err(invalid(
             MTU_OPTION,

@@ -5,6 +5,7 @@ use std::net::Ipv6Addr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use weave_common::text;
 use weave_common::types::{ParseError, as_text};
 
 use super::rule::Source;
@@ -38,11 +39,10 @@ impl FromStr for AddressRanges {
         const EXPECTED: &str = "comma-separated addresses or subnets without host bits, or *";
 
         let mut ranges = Vec::new();
-        for entry in text.split([',', '\n']).map(str::trim) {
+        for entry in text::words(text) {
             match entry.parse() {
                 Ok(Source::Subnet(subnet)) => ranges.push(subnet),
                 Ok(Source::Any) => ranges.extend(Self::all().0),
-                _ if entry.is_empty() => {}
                 _ => return Err(ParseError::new(EXPECTED, entry)),
             }
         }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::port_range::{parse_numbers, split_protocol};
+use weave_common::text;
 use weave_common::types::{ParseError, as_text};
 
 /// The keyword for an empty list.
@@ -255,25 +257,20 @@ impl FromStr for PortRange {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let protocol = match protocol.to_ascii_lowercase().as_str() {
-            "tcp" => Protocol::Tcp,
-            "udp" => Protocol::Udp,
-            _ => return Err(ParseError::new("the protocol `tcp` or `udp`", text)),
-        };
-
-        let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-        match (first.parse(), last.parse()) {
-            (Ok(first), Ok(last)) if (1..=last).contains(&first) => Ok(Self {
-                protocol,
-                first,
-                last,
-            }),
-            _ => Err(ParseError::new(
-                "a port from 1 to 65535, or an ascending range of ports",
-                text,
-            )),
+        let (ports, is_udp) = split_protocol(text);
+        if ports.contains('/') {
+            return Err(ParseError::new("the protocol `tcp` or `udp`", text));
         }
+
+        let Some((first, last)) = parse_numbers(ports) else {
+            let expected = "a port from 1 to 65535, or an ascending range of ports";
+            return Err(ParseError::new(expected, text));
+        };
+        Ok(Self {
+            protocol: if is_udp { Protocol::Udp } else { Protocol::Tcp },
+            first,
+            last,
+        })
     }
 }
 
@@ -301,17 +298,13 @@ pub(super) fn parse_list<T: FromStr<Err = ParseError>>(
     text: &str,
     expected: &'static str,
 ) -> Result<Vec<T>, ParseError> {
-    let mut entries = Vec::new();
-    if text.trim() == NONE {
-        return Ok(entries);
+    if text::unquote(text).eq_ignore_ascii_case(NONE) {
+        return Ok(Vec::new());
     }
 
-    for entry in text.split([',', '\n']).map(str::trim) {
-        if !entry.is_empty() {
-            entries.push(entry.parse()?);
-        }
-    }
-
+    let entries: Vec<T> = text::entries(text)
+        .map(str::parse)
+        .collect::<Result<_, _>>()?;
     match entries.len() {
         0 => Err(ParseError::new(expected, text)),
         1..=MAX_ENTRIES => Ok(entries),
@@ -338,7 +331,7 @@ pub(super) fn split_ports<T: FromStr<Err = ParseError>>(
 ) -> Result<(T, Option<PortRange>), ParseError> {
     // The colons of an IPv6 address do not introduce a port.
     let (party, ports) = match text.rsplit_once(':') {
-        Some((party, ports)) if parse_subnet(text).is_none() => (party, Some(ports)),
+        Some((party, ports)) if parse_subnet(text).is_none() => (party.trim_end(), Some(ports)),
         _ => (text, None),
     };
 
@@ -412,7 +405,8 @@ impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A party that is known only by its address uses the address as its name.
         let is_address = matches!(self, Self::Plain(name) if name.parse::<IpAddr>().is_ok());
-        if self.likely_mistake().is_some() && !is_address {
+        let is_keyword = matches!(self, Self::Plain(name) if name.eq_ignore_ascii_case(NONE));
+        if is_keyword || (self.likely_mistake().is_some() && !is_address) {
             f.write_str("/")?;
         }
 

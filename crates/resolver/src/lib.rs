@@ -21,6 +21,7 @@ use thiserror::Error;
 use tokio::time::Instant;
 use tracing::debug;
 use weave_common::paths::Paths;
+use weave_common::text;
 
 use self::files::Configuration;
 pub use self::files::{DNS_PORT, MAX_SERVERS, name_servers};
@@ -141,11 +142,17 @@ impl Resolver {
 
     /// Reads a file of the host or the container. Returns an empty string if it cannot be read.
     pub fn read(&self, file: &str) -> String {
-        let bytes = match &self.root {
-            Root::Host(paths) => fs::read(paths.resolve(Path::new(file))),
-            Root::Container(root) => container::read(root, file),
-        };
-        String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
+        match &self.root {
+            Root::Host(paths) => {
+                let bytes = fs::read(paths.resolve(Path::new(file))).unwrap_or_default();
+                text::decode(&bytes).into_owned()
+            }
+            // A trace must fail where the container's C library does, which knows no byte order mark.
+            Root::Container(root) => {
+                let bytes = container::read(root, file).unwrap_or_default();
+                String::from_utf8_lossy(&bytes).into_owned()
+            }
+        }
     }
 
     fn configuration(&self) -> Configuration {

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use weave_common::peer_address::PeerAddress;
+use weave_common::peer_address::{self, PeerAddress};
 use weave_common::store::Store;
 use weave_common::tick;
 use weave_common::warnings::{Code, Warning, Warnings};
@@ -67,22 +67,15 @@ pub(super) async fn watch(mesh: Mesh, store: Store, warnings: Warnings) {
 }
 
 fn read(file: &Path) -> io::Result<Vec<PeerAddress>> {
-    let text = match std::fs::metadata(file) {
+    let bytes = match std::fs::metadata(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Ok(metadata) if metadata.len() > MAX_SIZE => {
             return Err(io::Error::other(format!("file exceeds {MAX_SIZE} bytes")));
         }
-        _ => std::fs::read_to_string(file)?,
+        _ => std::fs::read(file)?,
     };
 
-    let mut peers = Vec::new();
-    for line in text.lines() {
-        let content = line.split_once('#').map_or(line, |(content, _)| content);
-        for word in content.split_whitespace() {
-            peers.push(word.parse::<PeerAddress>().map_err(io::Error::other)?);
-        }
-    }
-    Ok(peers)
+    peer_address::parse_file(&bytes).map_err(io::Error::other)
 }
 
 #[cfg(test)]

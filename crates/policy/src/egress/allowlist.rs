@@ -285,7 +285,7 @@ impl FromStr for Destination {
         if text == "*" {
             return Ok(Self::Any);
         }
-        if text == INTERNET {
+        if text.eq_ignore_ascii_case(INTERNET) {
             return Ok(Self::Internet);
         }
         if let Some(subnet) = parse_exact_subnet(text)? {
@@ -299,8 +299,8 @@ impl FromStr for Names {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let (is_private, text) = match text.split_once(' ') {
-            Some((PRIVATE, rest)) => (true, rest.trim_start()),
+        let (is_private, text) = match text.split_once(char::is_whitespace) {
+            Some((first, rest)) if first.eq_ignore_ascii_case(PRIVATE) => (true, rest.trim_start()),
             _ => (false, text),
         };
         if is_private && (["*", INTERNET].contains(&text) || parse_exact_subnet(text)?.is_some()) {

@@ -43,7 +43,7 @@ launch 1 $UNDERLAY.2 $UNDERLAY.3 >/dev/null
 assert_eq "$(targets 1)" "$UNDERLAY.2 $UNDERLAY.3"
 
 # The peers file is reloaded at run time.
-on 1 sh -c "printf '# ours\n$UNDERLAY.8 # a remark\n' >/var/lib/weave/peers"
+on 1 sh -c "printf '\357\273\277# B\374ro\r\n$UNDERLAY.8, # a remark\n' >/var/lib/weave/peers"
 wait_for 5 has_targets 1 "$UNDERLAY.2 $UNDERLAY.3 $UNDERLAY.8"
 on 1 sh -c "echo nonsense:x >/var/lib/weave/peers"
 complains() { weave 1 status | matches 'nonsense:x'; }

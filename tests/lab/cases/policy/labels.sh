@@ -35,7 +35,7 @@ assert_refused "$ALLOW: expected" network 1 bad -o "$ALLOW=api 80"
 
 scenario 'a label admits only the service that it names'
 # The client `near` has the same project, and `other` has the same service name in another one.
-server 1 db web $(at 10) $(member_of shop/db) --label "$ALLOW=shop/api:80, shop/api:81/udp, late, 10.40.9.0/24:81"
+server 1 db web $(at 10) $(member_of shop/db) --label "$ALLOW=shop/api: 80, shop/api:81/UDP, late, 10.40.9.0/24:81"
 check() {
   local address
   for address in 10.40.0.10 fd00:40::10; do
