@@ -123,3 +123,22 @@ fn a_spelling_means_the_same_as_the_clean_form_or_is_refused() {
         }
     }
 }
+
+#[test]
+fn a_list_beyond_its_limit_is_refused_before_it_is_parsed() {
+    for (input, entry) in [
+        (Input::Label(ALLOW), "api,"),
+        (Input::Label(EGRESS), "a.example,"),
+        (Input::Label(ADDRESSES), "10.0.0.1,"),
+        (Input::Option(ALLOW), "api,"),
+        (Input::Peers, "host\n"),
+    ] {
+        // A parser that gets as far as the last entry complains about that instead.
+        let list = entry.repeat(2000) + "?";
+        let error = meaning(input, list.as_bytes()).unwrap_err();
+        assert!(error.contains("at most"), "{input:?}: {error}");
+
+        let error = meaning(input, &[b'?'; 100_000]).unwrap_err();
+        assert!(error.len() < 1000, "{input:?}: {}", error.len());
+    }
+}

@@ -43,18 +43,19 @@ impl FromStr for Prefixes {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let prefixes: BTreeSet<_> = text::entries(text).map(str::to_ascii_lowercase).collect();
-
         // Most of our options are switches, and `true` would silently match nothing.
-        let is_valid = |prefix: &String| {
+        let is_valid = |prefix: &str| {
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
             prefix.chars().all(is_allowed) && parse_bool(prefix).is_err()
         };
-        if text.len() > MAX_LEN || prefixes.is_empty() || !prefixes.iter().all(is_valid) {
+
+        let prefixes = text::entries(text);
+        if text.len() > MAX_LEN || prefixes.clone().count() == 0 || !prefixes.clone().all(is_valid)
+        {
             let expected = "up to 256 characters of label prefixes, like traefik.,prometheus.";
             return Err(ParseError::new(expected, text));
         }
-        Ok(Self(prefixes))
+        Ok(Self(prefixes.map(str::to_ascii_lowercase).collect()))
     }
 }
 

@@ -13,6 +13,9 @@ const MAX_HOST_NAME: usize = 253;
 /// Maximum length of one label of a hostname.
 const MAX_LABEL: usize = 63;
 
+/// Maximum number of peers in a file. The daemon keeps dialling each of them.
+const MAX_LISTED_PEERS: usize = 1024;
+
 /// The address of a peer, as `HOST[:PORT]`. An IPv6 address with a port must be in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerAddress {
@@ -69,14 +72,18 @@ impl FromStr for PeerAddress {
 /// Parses a file that lists peers. `#` starts a comment.
 ///
 /// # Errors
-/// Fails on the first malformed address.
+/// Fails if an address is malformed, or if there are too many.
 pub fn parse_file(bytes: &[u8]) -> Result<Vec<PeerAddress>, ParseError> {
     let contents = text::decode(bytes);
     let words = contents
         .lines()
         .map(|line| line.split_once('#').map_or(line, |(content, _)| content))
         .flat_map(text::words);
-    words.map(str::parse).collect()
+
+    match words.clone().count() {
+        ..=MAX_LISTED_PEERS => words.map(str::parse).collect(),
+        count => Err(ParseError::new("at most 1,024 hosts", count.to_string())),
+    }
 }
 
 /// Parses a nonzero port number. Only digits are accepted, without a sign.

@@ -19,23 +19,27 @@ pub const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// collide with a real name, because container names contain no colons.
 pub const HOST: &str = "weave:expose";
 
+/// Maximum number of characters of a rejected input that its error repeats.
+const MAX_REPEATED_CHARS: usize = 300;
+
 /// An error from parsing a value.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[error("expected {expected}, got {got:?}")]
 pub struct ParseError {
     /// A description of the expected format.
     pub expected: &'static str,
-    /// The rejected input.
+    /// The rejected input, or its start.
     pub got: String,
 }
 
 impl ParseError {
     /// Creates an error from the expected format and the rejected input.
     pub fn new(expected: &'static str, got: impl Into<String>) -> Self {
-        Self {
-            expected,
-            got: got.into(),
+        let mut got = got.into();
+        if let Some((end, _)) = got.char_indices().nth(MAX_REPEATED_CHARS) {
+            got = format!("{}...", &got[..end]);
         }
+        Self { expected, got }
     }
 }
 

@@ -25,6 +25,9 @@ pub const ENCRYPTED_OPTION: &str = "encrypted";
 /// Maximum number of edits between a mistyped key and the one that is suggested for it.
 const MAX_EDITS: usize = 2;
 
+/// The number of bytes by which that many edits can change the length of a key in UTF-8.
+const MAX_LENGTH_DIFFERENCE: usize = 4 * MAX_EDITS;
+
 /// A key that is meant for Weave Net, but has no effect in its place.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error)]
 #[error("unknown {place} {key}; {hint}")]
@@ -134,7 +137,12 @@ fn closest(key: &str) -> Option<(&'static str, &'static [Place])> {
                 return 0;
             }
         }
-        strsim::osa_distance(key, known)
+
+        // Docker does not limit the length of a key, and the comparison takes quadratic time.
+        match key.len().abs_diff(known.len()) {
+            ..=MAX_LENGTH_DIFFERENCE => strsim::osa_distance(key, known),
+            difference => difference,
+        }
     };
 
     // Two edits turn a name as short as `dns` into unrelated words, such as `deny`.

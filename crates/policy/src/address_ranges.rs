@@ -39,7 +39,7 @@ impl FromStr for AddressRanges {
         const EXPECTED: &str = "comma-separated addresses or subnets without host bits, or *";
 
         let mut ranges = Vec::new();
-        for entry in text::words(text) {
+        for entry in text::words(text).take(MAX_RANGES + 1) {
             match entry.parse() {
                 Ok(Source::Subnet(subnet)) => ranges.push(subnet),
                 Ok(Source::Any) => ranges.extend(Self::all().0),
@@ -50,7 +50,7 @@ impl FromStr for AddressRanges {
         match ranges.len() {
             0 => Err(ParseError::new(EXPECTED, text)),
             1..=MAX_RANGES => Ok(Self(ranges)),
-            count => Err(ParseError::new("at most 16 entries", count.to_string())),
+            _ => Err(ParseError::new("at most 16 entries", text)),
         }
     }
 }

@@ -302,12 +302,10 @@ pub(super) fn parse_list<T: FromStr<Err = ParseError>>(
         return Ok(Vec::new());
     }
 
-    let entries: Vec<T> = text::entries(text)
-        .map(str::parse)
-        .collect::<Result<_, _>>()?;
-    match entries.len() {
+    let entries = text::entries(text);
+    match entries.clone().count() {
         0 => Err(ParseError::new(expected, text)),
-        1..=MAX_ENTRIES => Ok(entries),
+        1..=MAX_ENTRIES => entries.map(str::parse).collect(),
         count => Err(ParseError::new("at most 256 entries", count.to_string())),
     }
 }

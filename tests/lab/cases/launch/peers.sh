@@ -49,6 +49,9 @@ on 1 sh -c "echo nonsense:x >/var/lib/weave/peers"
 complains() { weave 1 status | matches 'nonsense:x'; }
 wait_for 5 complains
 assert_eq "$(targets 1)" "$UNDERLAY.2 $UNDERLAY.3 $UNDERLAY.8"
+on 1 sh -c "seq -f 127.0.0.1:%g 1025 >/var/lib/weave/peers"
+wait_for 5 has_warning 1 setting-invalid 'at most 1,024 hosts'
+assert_eq "$(targets 1)" "$UNDERLAY.2 $UNDERLAY.3 $UNDERLAY.8"
 on 1 rm /var/lib/weave/peers
 wait_for 5 has_targets 1 "$UNDERLAY.2 $UNDERLAY.3"
 launch_down
