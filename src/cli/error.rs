@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use thiserror::Error;
 use weave_common::lookup::Ambiguous;
 use weave_common::store::StoreError;
+use weave_common::text::printable;
 use weave_config::InvalidSetting;
 use weave_docker::engine::EngineError;
 
@@ -75,10 +76,14 @@ pub(super) enum CommandError {
 impl CommandError {
     /// Prints the error, and returns the exit code for it.
     pub(super) fn report(&self) -> u8 {
+        let lines = Vec::from_iter(self.to_string().lines().map(printable));
+        let message = lines.join("\n");
         match self {
             // The same format as clap's errors for invalid flags.
-            Self::Setting(_) => eprintln!("error: {self}\n\nFor more information, try '--help'."),
-            _ => eprintln!("weave: {self}"),
+            Self::Setting(_) => {
+                eprintln!("error: {message}\n\nFor more information, try '--help'.")
+            }
+            _ => eprintln!("weave: {message}"),
         }
         self.code()
     }

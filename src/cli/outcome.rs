@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 
 use nix::unistd::dup2_stdout;
 use serde::Serialize;
+use weave_common::text::printable;
 
 use super::error::CommandError;
 use super::terminal;
@@ -88,7 +89,7 @@ pub(super) async fn report(
         text += nothing;
     }
     for change in &outcome.changes {
-        text += &format!("{prefix} {change}\n");
+        text += &format!("{prefix} {}\n", printable(change));
     }
 
     // Scripts capture the addresses from stdout, so the changes go to stderr.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weave_common::lookup;
 use weave_common::subnet::overlap;
+use weave_common::text::shell_quote;
 use weave_common::types::SegmentId;
 use weave_docker::address_pools::BUILTIN_IPAM_DRIVER;
 use weave_docker::engine::{Network, found, parse_address};
@@ -160,7 +161,7 @@ impl Shared {
         };
 
         let remedy = match self.exposed(|known| known.address == other.net).first() {
-            Some(known) => format!("run `weave hide {}` first", known.target()),
+            Some(known) => format!("run `weave hide {}` first", shell_quote(&known.target())),
             None => "create the network with another subnet".to_owned(),
         };
         Err(refused(format!(

@@ -34,6 +34,7 @@ use weave_common::lookup;
 use weave_common::paths::Paths;
 use weave_common::store::{Discard, Document, Store};
 use weave_common::task::blocking;
+use weave_common::text::printable;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_datapath::HostDatapath;
 use weave_docker::engine::{ContainerDetail, Engine};
@@ -436,7 +437,7 @@ fn no_such_container(name: &str) -> AttachError {
 }
 
 fn refused(reason: impl ToString) -> AttachError {
-    AttachError::Refused(reason.to_string())
+    AttachError::Refused(printable(reason))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! network's.
 
 use ipnet::IpNet;
+use weave_common::text::shell_quote;
 use weave_common::types::{NetworkId, SegmentId};
 use weave_network::{AddressSpec, NetworkRecord, NetworkStatus};
 
@@ -26,6 +27,7 @@ pub(super) fn find(
     let (target, network) = enclosing_network(given, default_subnet, status, name)?;
     let subnet = given.trunc();
     if target == subnet {
+        let network = shell_quote(&network);
         return Some(format!(
             "subnet {subnet} belongs to network {network}, which its subnet does not select: use \
              `docker network connect {network} CONTAINER` or `weave expose {network}` instead"

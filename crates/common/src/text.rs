@@ -1,4 +1,4 @@
-//! Text as people write it.
+//! Text as people write it, and names as they must be shown.
 
 use std::borrow::Cow;
 
@@ -34,4 +34,20 @@ pub fn entries(list: &str) -> impl Iterator<Item = &str> + Clone {
 /// Splits a list at commas and any white space.
 pub fn words(list: &str) -> impl Iterator<Item = &str> + Clone {
     entries(list).flat_map(str::split_whitespace)
+}
+
+/// Quotes `text` as a single POSIX shell word. Docker allows any text as the name of a network.
+pub fn shell_quote(text: &str) -> Cow<'_, str> {
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
+    quoted.expect("NUL is the only character that can be refused")
+}
+
+/// Replaces control characters, with which a name could command a terminal or pose as another line.
+pub fn printable(text: impl ToString) -> String {
+    let text = text.to_string();
+    if text.contains(char::is_control) {
+        text.replace(char::is_control, "\u{fffd}")
+    } else {
+        text
+    }
 }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{Instrument, Span, info_span};
 use weave_common::paths::Paths;
+use weave_common::text::printable;
 use weave_common::types::{EndpointId, NetworkId};
 use weave_config::Scope;
 use weave_dns::Interceptor;
@@ -320,7 +321,10 @@ fn error_response(call: &str, error: &CallError) -> (StatusCode, Value) {
         _ if call.starts_with(IPAM_INTERFACE) => (StatusCode::OK, "Error"),
         _ => (StatusCode::OK, "Err"),
     };
-    (status, json!({ key: format!("weave: {call}: {error}") }))
+    (
+        status,
+        json!({ key: format!("weave: {call}: {}", printable(error)) }),
+    )
 }
 
 #[cfg(test)]

@@ -1,10 +1,9 @@
 //! `weave env` and `weave config`: point Docker clients at the API proxy.
 
-use std::borrow::Cow;
-
 use clap::Args;
 use weave_common::docker_socket::DockerSocket;
 use weave_common::paths::Paths;
+use weave_common::text::shell_quote;
 use weave_config::ProxyAddress;
 
 use crate::cli::client::Client;
@@ -235,12 +234,6 @@ impl Shell {
             Some(saved) => format!("{host}; {}\n", restore(TLS, saved)),
         }
     }
-}
-
-/// Quotes `text` as a single POSIX shell word.
-fn shell_quote(text: &str) -> Cow<'_, str> {
-    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
-    quoted.expect("NUL is the only character that can be refused")
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use clap::Args;
 use weave_attach::AttachCommand;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
+use weave_common::text::{printable, shell_quote};
 use weave_config::DEDICATED_PROXY_SOCKET;
 use weave_datapath::NAMESPACE;
 use weave_docker::engine::Engine;
@@ -195,7 +196,7 @@ async fn remove_networks(engine: &Engine, plugin: &str, is_running: bool) {
             if is_running && default_network::is_automatic(&network) {
                 remove_network(engine, &network.name).await;
             } else if network.scope == "local" {
-                remaining.push(network.name);
+                remaining.push(printable(shell_quote(&network.name)));
             }
         }
     }

@@ -3,6 +3,8 @@
 
 use std::fmt::Display;
 
+use weave_common::text::printable;
+
 use super::Style;
 
 /// The number of spaces between columns.
@@ -201,15 +203,5 @@ pub(super) fn counts<T: Display, N: Display>(all: impl IntoIterator<Item = (T, N
         "none".to_owned()
     } else {
         texts.join(", ")
-    }
-}
-
-/// Replaces control characters. Names come from other hosts and could contain escape sequences.
-fn printable(text: impl ToString) -> String {
-    let text = text.to_string();
-    if text.contains(char::is_control) {
-        text.replace(char::is_control, "\u{fffd}")
-    } else {
-        text
     }
 }

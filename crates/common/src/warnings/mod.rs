@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub use self::code::Code;
+use crate::text::printable;
 
 mod code;
 
@@ -103,9 +104,9 @@ impl Warning {
 
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
+        f.write_str(&printable(&self.message))?;
         if !self.remedy.is_empty() {
-            write!(f, "; {}", self.remedy)?;
+            write!(f, "; {}", printable(&self.remedy))?;
         }
         write!(f, "; see `weave help {}`", self.code)
     }
@@ -166,5 +167,11 @@ mod tests {
         warnings.clear("port");
         warnings.clear("port");
         assert_eq!(warnings.all(), []);
+    }
+
+    #[test]
+    fn a_name_cannot_command_the_terminal() {
+        let warning = Warning::new(Code::NETWORK_REMOVED, "red\x1b[31m", "a\nb");
+        assert!(!warning.to_string().contains(char::is_control));
     }
 }

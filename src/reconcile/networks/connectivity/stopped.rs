@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_common::store::{Discard, Document, Store};
+use weave_common::text::shell_quote;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{Container, EngineError, Network, found};
 use weave_ipam::pools::DEFAULT_NETWORK;
@@ -266,6 +267,7 @@ fn manual_repair(reference: &Dangling<'_>, driver: &str, networks: &[Network]) -
         );
     }
 
+    let name = shell_quote(name);
     let container = reference.container.name();
     format!("run `docker network connect {name} {container}` with any former --alias and --ip")
 }

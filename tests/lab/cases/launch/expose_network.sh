@@ -41,6 +41,11 @@ assert_refused 'its driver is bridge' weave 1 expose bridge
 assert_refused 'prefix length' weave 1 expose 10.90.0.9
 assert_empty weave 1 hide blog
 
+scenario 'a name is quoted in a remedy, and does not reach the terminal raw'
+network 1 $'my net\e[31m' --subnet 10.93.0.0/16 -o works.weave.network=odd
+assert_refused "docker network connect 'my net"$'\xef\xbf\xbd'"[31m' CONTAINER" weave 1 expose net:10.93.0.0/16
+d 1 network rm $'my net\e[31m' >/dev/null
+
 scenario "the default network has one address, however it is named"
 assert_eq "$(weave 1 expose weave)" "$(weave 1 expose)" 'the address on the default network'
 weave 1 hide weave
