@@ -31,6 +31,7 @@ ZONE = {
     "pkg.example.": ["198.51.100.22"],
     "notpkg.example.": ["198.51.100.23"],
     "deep.er.pkg.example.": ["198.51.100.21"],
+    "old.pkg.example.": ["198.51.100.22"],
     "deb.pkg.example.": ["198.51.100.24"],
     "b.cdn.example.": ["198.51.100.20"],
     "big.pkg.example.": [f"198.51.{101 + n // 200}.{1 + n % 200}" for n in range(300)],
@@ -55,6 +56,8 @@ OTHERS = {
 }
 # The names below this one have another address each time.
 ROTATING = ".new.pkg.example."
+# The server of this name does not implement EDNS.
+WITHOUT_EDNS = "old.pkg.example."
 rotation = itertools.count(int(ipaddress.ip_address("198.18.0.1")))
 
 
@@ -67,6 +70,9 @@ def answer(query, limit):
     (kind,) = struct.unpack_from(">H", query, end)
     with open("queries", "a") as log:
         print(name, file=log)
+
+    if name == WITHOUT_EDNS and query[11]:
+        return query[:2] + struct.pack(">5H", 0x8181, 0, 0, 0, 0)
 
     records = []
     while name in ALIASES:

@@ -10,7 +10,8 @@ use hickory_proto::rr::{Name, RecordType};
 use weave_common::types::DnsName;
 use weave_resolver::client::Transport;
 use weave_resolver::message::{
-    HEADER, RESPONSE_CODE, Record, TRACED, TYPE_AND_CLASS_LEN, question_of, records, response_code,
+    ADDITIONAL_COUNT, HEADER, RESPONSE_CODE, Record, TRACED, TYPE_AND_CLASS_LEN, question_of,
+    records, response_code,
 };
 
 use super::intercepted::text_of;
@@ -97,6 +98,14 @@ impl<'a> ExternalQuery<'a> {
             &OPT_RECORD,
         ]
         .concat()
+    }
+
+    /// Returns the query for an upstream server that does not implement EDNS.
+    pub(crate) fn upstream_query_without_edns(&self) -> Vec<u8> {
+        let mut query = self.upstream_query();
+        query.truncate(query.len() - OPT_RECORD.len());
+        query[ADDITIONAL_COUNT..HEADER].fill(0);
+        query
     }
 
     /// Turns the response to [`upstream_query`](Self::upstream_query) into one for the client.

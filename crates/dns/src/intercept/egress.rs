@@ -125,7 +125,17 @@ async fn ask_upstream(
     external: &ExternalQuery<'_>,
 ) -> Option<Relayed> {
     let servers = container.name_servers();
-    match client::look_up(&servers, &external.upstream_query(), &client::TIMEOUTS).await {
+    let mut result = client::look_up(&servers, &external.upstream_query(), &client::TIMEOUTS).await;
+
+    // A server without EDNS rejects the OPT record (RFC 6891, section 7), some with NOTIMP.
+    if let Ok((_, response)) = &result
+        && [ResponseCode::FormErr, ResponseCode::NotImp].contains(&response_code(response))
+    {
+        let query = external.upstream_query_without_edns();
+        result = client::look_up(&servers, &query, &client::TIMEOUTS).await;
+    }
+
+    match result {
         Ok((_, response)) => external.relay(&response),
         Err(error) => {
             trace!(query = external.describe(), %error, "failed to look up an external name");

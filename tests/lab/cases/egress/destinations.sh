@@ -33,6 +33,8 @@ assert_refused 'Network is unreachable' d 1 exec store socat -u /dev/null TCP:$A
 
 scenario 'aliases, wildcards, search domains and large answers'
 for name in files.pkg.example deep.er.pkg.example big.pkg.example db.corp.example; do assert_connects 1 app TCP4:$name:7000; done
+# The server of this name rejects EDNS.
+assert_connects 1 app TCP4:old.pkg.example:7000
 for name in x.evil.example pkg.example notpkg.example b.cdn.example; do assert_unknown 1 app $name; done
 assert_eq "$(lookup 1 app big.pkg.example | wc -l)" 300 'addresses of a large answer'
 assert_contains "$(ask 1 app 127.0.0.11 big.pkg.example)" 'NOERROR tc 198.51.101.'
