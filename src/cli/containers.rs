@@ -10,8 +10,7 @@ use weave_docker::engine::{Engine, EngineError};
 
 use super::client::Client;
 use super::lifecycle::docker_host::DockerHost;
-use super::lifecycle::install;
-use crate::reconcile::networks::connectivity::is_own;
+use super::lifecycle::refusals::has_our_driver;
 use crate::status::render::Section;
 
 /// Replaces each container name that looks like an ID prefix with that container's ID.
@@ -82,8 +81,7 @@ async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineErro
     let networks = engine.all_networks().await?;
     let ours: BTreeSet<_> = networks
         .iter()
-        // The plugin may be gone, and its name may begin with a registry.
-        .filter(|network| is_own(network, None) || network.driver.ends_with(install::NAME))
+        .filter(|network| has_our_driver(network))
         .map(|network| &network.id)
         .collect();
 

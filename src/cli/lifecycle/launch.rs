@@ -149,6 +149,7 @@ impl Launch {
         let (planned, _) = plan.wanted.load(paths);
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
 
+        super::refusals::warn(&docker.engine, paths).await;
         if self.dry_run {
             return Ok(launcher.preview(&plan, switches)?);
         }

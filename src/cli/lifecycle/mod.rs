@@ -12,6 +12,7 @@ pub(super) mod launch;
 mod password;
 mod peer_report;
 mod preflight;
+pub(super) mod refusals;
 pub(super) mod reset;
 mod rollback;
 pub(super) mod saved_settings;

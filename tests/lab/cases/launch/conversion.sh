@@ -148,7 +148,10 @@ configure_docker '{"ip": "127.0.0.1", "icc": false, "mtu": 1400}'
 row 'settings for the default bridge only' equal
 
 configure_docker '{}'
+run 1 earlier weave -p 8090:80
 on 1 sh -c 'echo "{" >/etc/docker/daemon.json'
+assert_contains "$(launch 1 --dry-run 2>&1)" 'container earlier will be refused at its next start'
+d 1 rm -f earlier >/dev/null
 row 'an unreadable daemon.json' refused 'cannot tell at which address'
 on 1 sh -c 'echo "{}" >/etc/docker/daemon.json'
 d 1 network rm docker_gwbridge >/dev/null
