@@ -36,7 +36,7 @@ write_files:
   - path: /var/lib/weave/password
     permissions: "0600"
     content: |
-      choose-a-long-one
+      FILL-IN
 
 runcmd:
   - |

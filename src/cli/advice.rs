@@ -3,23 +3,8 @@
 use std::env;
 use std::path::Path;
 
-use weave_common::types::Secret;
-
-/// Minimum number of characters of a good password (OWASP ASVS 4.0, requirement 2.1.1).
-const MIN_PASSWORD_LEN: usize = 12;
-
 /// The file to which init scripts without systemd send dockerd's output.
 const DOCKER_LOG_FILE: &str = "/var/log/docker.log";
-
-/// Prints a warning if `password` is short enough to be guessed.
-pub(super) fn warn_if_short(password: &Secret) {
-    if password.reveal().chars().count() < MIN_PASSWORD_LEN {
-        eprintln!(
-            "weave: warning: the password has fewer than {MIN_PASSWORD_LEN} characters, and whoever \
-             guesses it can join the mesh; `weave password --change` sets a random one"
-        );
-    }
-}
 
 /// Returns where to find the output of dockerd, which includes that of the plugin.
 pub(super) fn docker_log() -> String {

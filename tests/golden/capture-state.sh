@@ -32,7 +32,7 @@ shared_network() { # NAME [ARGS...]
 }
 
 start_standalone() {
-  launch_up 3 --password=golden --publish-ports 8080-8089
+  launch_up 3 --password=golden-password --publish-ports 8080-8089
   run 3 c3 weave
 }
 

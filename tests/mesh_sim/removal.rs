@@ -254,7 +254,9 @@ fn members_are_named_until_their_settings_have_the_new_password() {
 
         let key = Some(sim.key(0));
         let node = &mut sim.nodes[member];
-        node.state.handle_configured_key(key, sim.now);
+        node.passwords.configured = key;
+        node.state
+            .handle_reconfigured(node.passwords.clone(), sim.now);
         sim.drain(member);
     }
     sim.run(ms(3000));

@@ -120,7 +120,7 @@ readme() {
 single_engines() {
   local number
   for number in 1 2; do
-    launch $number "WEAVE_PEERS=vm$((3 - number))" WEAVE_PASSWORD=choose-a-long-one
+    launch $number "WEAVE_PEERS=vm$((3 - number))" WEAVE_PASSWORD=correct-horse
     on $number "docker network create -d $PLUGIN --subnet 10.5.0.0/16 --ip-range 10.5.$number.0/24 web &&
       docker run -d --name c$number --restart always --network web --ip 10.5.$number.10 lab"
   done

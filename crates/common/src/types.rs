@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
+use unicode_normalization::UnicodeNormalization;
 
 /// Default time that a peer must be unreachable before its IP ranges are reclaimed. One day exceeds
 /// the usual downtime for repairing a host.
@@ -452,6 +453,9 @@ impl fmt::Display for SegmentId {
     }
 }
 
+/// The character with which some editors begin a text file.
+pub const BYTE_ORDER_MARK: char = '\u{feff}';
+
 /// A password or key. Redacted in `Debug` output and zeroed on drop.
 #[derive(
     Clone, PartialEq, Eq, zeroize::Zeroize, zeroize::ZeroizeOnDrop, Serialize, Deserialize,
@@ -467,6 +471,14 @@ impl Secret {
     /// Returns the secret in plaintext.
     pub fn reveal(&self) -> &str {
         &self.0
+    }
+
+    /// Returns the password as its author sees it: without a byte order mark or surrounding
+    /// whitespace, and in Unicode normalisation form C (RFC 8265, section 4.2.2).
+    #[must_use]
+    pub fn normalised(&self) -> Self {
+        let is_padding = |c: char| c.is_whitespace() || c == BYTE_ORDER_MARK;
+        Self(self.0.trim_matches(is_padding).nfc().collect())
     }
 }
 

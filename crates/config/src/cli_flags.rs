@@ -11,7 +11,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use thiserror::Error;
 
 use super::load::has_setting_prefix;
-use super::password::MAX_PASSWORD_FILE_SIZE;
+use super::password::MAX_PASSWORD_LEN;
 use super::settings::{
     self, EXTRA_ARGS, LAUNCH_DEFAULTS, MAY_BE_EMPTY, PEERS, SETTINGS, Setting, Settings, Shape,
 };
@@ -19,9 +19,6 @@ use super::{quoting, retired, values};
 
 /// ID of the positional argument. The other arguments use their flag as their ID.
 const POSITIONAL: &str = "PEER";
-
-/// Maximum length of a password, in bytes: with its newline, it must fit into a password file.
-const MAX_PASSWORD_LEN: usize = MAX_PASSWORD_FILE_SIZE as usize - 1;
 
 /// A setting that a command rejects. The message never contains a password.
 #[derive(Debug, Error)]
@@ -284,7 +281,8 @@ fn check(setting: &Setting, text: &str) -> Result<(), ValueError> {
     }
 
     // `weave launch` stores the password as a line of the password file.
-    if setting.is_secret() && (text.contains(['\n', '\r']) || text.len() > MAX_PASSWORD_LEN) {
+    let is_one_line = !text.trim_end().contains(['\n', '\r']);
+    if setting.is_secret() && (!is_one_line || text.len() > MAX_PASSWORD_LEN) {
         return Err(ValueError::UnstorablePassword);
     }
     Ok(())

@@ -42,6 +42,34 @@ pub(super) fn parse(args: &[String]) -> Vec<Flag<'_>> {
     flags
 }
 
+/// Returns whether quotes or dashes have been mangled, as by an env file or a word processor. Any
+/// of the arguments may then be a password, or part of one.
+pub(super) fn is_garbled(args: &[String]) -> bool {
+    parse(args).iter().any(|flag| {
+        let (Some(setting), Some(value)) = (flag.setting, flag.value) else {
+            return flag.value.is_some_and(hides_password);
+        };
+
+        let mut entries = setting.entries(value).into_iter();
+        let is_no_host =
+            setting.key == PEERS && entries.any(|host| setting.validate(host).is_err());
+        is_no_host || (!setting.is_secret() && hides_password(value))
+    })
+}
+
+/// Returns whether the value of another setting has swallowed a password's flag or variable.
+pub(super) fn hides_password(value: &str) -> bool {
+    value.split_whitespace().any(|word| {
+        let name = word.split('=').next().unwrap_or_default();
+        let stem = name.trim_start_matches(|c: char| !c.is_ascii_alphanumeric() && c != '/');
+
+        // Without a dash or a value, this is an ordinary name.
+        let names = [stem.to_owned(), format!("--{stem}")];
+        let mut settings = names.iter().filter_map(|name| settings::by_name(name));
+        stem != word && settings.any(Setting::guards_mesh)
+    })
+}
+
 impl<'a> Flag<'a> {
     fn new(name: &str, mut value: Option<&'a str>) -> Self {
         let setting = settings::by_name(name);

@@ -28,6 +28,8 @@ const NOT_SETTINGS: [&str; 2] = [weave_common::paths::HOST_ROOT_VARIABLE, "WEAVE
 
 const NOT_UTF8: &str = "must be valid UTF-8";
 
+const GARBLED: &str = "it cannot be split into settings and hosts; check its quotes and dashes";
+
 /// The settings in effect, and the input that was rejected when they were loaded.
 #[derive(Debug, Clone)]
 pub struct LoadedSettings {
@@ -106,7 +108,9 @@ impl Settings {
 
         // A mistyped restriction must not open the published ports at all addresses.
         let mut rejected_settings = loader.rejected.iter().filter_map(|(setting, _)| *setting);
-        if rejected_settings.any(|setting| setting.key == "publish_addresses") {
+        if loader.has_unknown_settings
+            || rejected_settings.any(|setting| setting.key == "publish_addresses")
+        {
             settings.publish_addresses.clear();
         }
 
@@ -120,6 +124,8 @@ impl Settings {
 struct Loader {
     /// Each rejection, with the setting whose effective value is reported alongside it.
     rejected: Vec<(Option<&'static Setting>, Rejected)>,
+    /// Whether rejected input may have held any setting.
+    has_unknown_settings: bool,
 }
 
 impl Loader {
@@ -148,6 +154,9 @@ impl Loader {
             match value.to_str() {
                 // The plugin manifest lists every variable, so empty ones count as unset.
                 Some("") if name != MAY_BE_EMPTY => {}
+                Some(text) if !setting.is_secret() && daemon_flags::hides_password(text) => {
+                    self.reject_whole(name, GARBLED);
+                }
                 Some(text) => self.read_value(&mut layer, setting, name, text),
                 None => self.reject(Some(setting), name, None, NOT_UTF8),
             }
@@ -162,13 +171,23 @@ impl Loader {
             None => NOT_UTF8.to_owned(),
         };
 
-        // The arguments may have set a password or the listen address, so fail closed.
-        self.reject(settings::by_key(PASSWORD), EXTRA_ARGS, None, reason);
+        self.reject_whole(EXTRA_ARGS, reason);
         Vec::new()
+    }
+
+    /// Rejects input that may hold any setting. The password and the published ports fail closed.
+    fn reject_whole(&mut self, name: &str, reason: impl Into<String>) {
+        self.has_unknown_settings = true;
+        self.reject(settings::by_key(PASSWORD), name, None, reason);
     }
 
     fn read_flags(&mut self, source: Source, args: &[String]) -> Layer {
         let mut layer = Layer::new(source);
+        if daemon_flags::is_garbled(args) {
+            self.reject_whole(source.name(), GARBLED);
+            return layer;
+        }
+
         for flag in daemon_flags::parse(args) {
             let Some(setting) = flag.setting else {
                 self.reject_unknown(&flag.name);

@@ -36,7 +36,9 @@ impl RawSettings {
             }
         }
 
-        if let Ok(args) = quoting::split(&extra_args) {
+        if let Ok(args) = quoting::split(&extra_args)
+            && !daemon_flags::is_garbled(&args)
+        {
             raw.add_args(&args);
         } else {
             raw.0.insert(EXTRA_ARGS.to_owned(), extra_args);

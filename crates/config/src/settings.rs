@@ -351,7 +351,7 @@ impl Setting {
         let is_separator = |c: char| c == ',' || c.is_whitespace();
         match self.shape {
             Shape::List => text.split(is_separator).filter(|e| !e.is_empty()).collect(),
-            // Surrounding whitespace is significant in a password.
+            // An existing mesh may use a password with its surrounding whitespace.
             _ if self.guards_mesh() || self.is_secret() => vec![text],
             _ => vec![text.trim()],
         }

@@ -369,6 +369,29 @@ fn extra_args_with_an_unterminated_quote_are_rejected() {
 }
 
 #[test]
+fn mangled_quotes_and_dashes_neither_drop_nor_show_a_password() {
+    for (name, text) in [
+        ("EXTRA_ARGS", "\"--mtu=1400 --password=hunter2\""),
+        ("EXTRA_ARGS", "\"--nickname=a --password hunter2\""),
+        ("EXTRA_ARGS", "\"192.0.2.2 --password hunter2\""),
+        ("EXTRA_ARGS", "\"--password hunter2\""),
+        ("EXTRA_ARGS", "\u{2014}password hunter2"),
+        ("EXTRA_ARGS", "\u{2013}pasword hunter2"),
+        ("EXTRA_ARGS", "--mtu --password hunter2"),
+        ("WEAVE_PEERS", "h1 --password hunter2"),
+        ("WEAVE_NICKNAME", "a WEAVE_PASSWORD=hunter2"),
+    ] {
+        let loaded = load(&[(name, text)], &[]);
+        let shown = format!("{:?}", loaded.0.effective());
+        assert!(!shown.contains("hunter2"), "{text}");
+        assert_fails_closed(loaded, text);
+    }
+
+    let innocent = "password my-password --tlskey /password";
+    assert_eq!(load(&[("EXTRA_ARGS", innocent)], &[]).1, []);
+}
+
+#[test]
 fn lists_are_bounded() {
     let many: Vec<_> = (0..1000).map(|n| format!("h{n}")).collect();
     let (settings, rejected) = load(&[("WEAVE_PEERS", &many.join(","))], &[]);

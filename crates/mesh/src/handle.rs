@@ -24,7 +24,7 @@ use weave_linux::tcp::Listener;
 use super::addresses::{Choices, Host};
 use super::config::MeshConfig;
 use super::events::Subscriber;
-use super::password::{PasswordKey, SetPasswordError};
+use super::password::{PasswordKey, PasswordKeys, SetPasswordError};
 use super::router::SendError;
 use super::shell::Shell;
 use super::state::RotateError;
@@ -211,14 +211,14 @@ impl Mesh {
     ///
     /// See [`SetPasswordError`].
     pub fn set_password(&self, password: &Secret) -> Result<(), SetPasswordError> {
-        let key = PasswordKey::derive(password).map_err(SetPasswordError::Derivation)?;
+        let key = PasswordKeys::derive(password).map_err(SetPasswordError::Derivation)?;
         self.change(|shell| shell.set_password(key))
     }
 
     /// Returns whether [`set_password`](Self::set_password) would succeed, because `password` is the
     /// current one or has been replaced by it. Blocks the thread for tens of milliseconds.
     pub fn knows_password(&self, password: &Secret) -> bool {
-        PasswordKey::derive(password).is_ok_and(|key| self.lock().knows_password(key))
+        PasswordKeys::derive(password).is_ok_and(|key| self.lock().knows_password(key))
     }
 
     /// Returns a password with which a new host can join.

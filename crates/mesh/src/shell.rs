@@ -25,7 +25,9 @@ use super::config::{MeshConfig, MeshStateConfig};
 use super::dial::KnownPeer;
 use super::events::Subscriber;
 use super::lapsed::Lapse;
-use super::password::{Keyring, PasswordKey, Passwords, RotationId, SetPasswordError};
+use super::password::{
+    Keyring, PasswordKey, PasswordKeys, Passwords, RotationId, SetPasswordError,
+};
 use super::persistence::{PersistentState, StoredMembership};
 use super::session::membership::{Membership, Removed, Swarm};
 use super::session::{ConnId, Session};
@@ -243,7 +245,7 @@ impl Shell {
     }
 
     /// Returns whether the current password would stay the same with `key` in the settings.
-    pub(super) fn knows_password(&self, key: PasswordKey) -> bool {
+    pub(super) fn knows_password(&self, key: PasswordKeys) -> bool {
         let mut trust = self.persistent.borrow().trust.clone();
         let after = select_passwords(Some(key), trust.as_mut());
         let before = &self.credentials.passwords;
@@ -251,7 +253,7 @@ impl Shell {
     }
 
     /// Replaces the key from the settings, provided that the current password stays the same.
-    pub(super) fn set_password(&mut self, key: PasswordKey) -> Result<(), SetPasswordError> {
+    pub(super) fn set_password(&mut self, key: PasswordKeys) -> Result<(), SetPasswordError> {
         if !self.knows_password(key.clone()) {
             return Err(SetPasswordError::OtherMesh);
         }
@@ -261,7 +263,7 @@ impl Shell {
         self.persistent
             .send_modify(|persistent| persistent.trust = trust);
         self.state
-            .handle_configured_key(passwords.configured.clone(), Instant::now());
+            .handle_reconfigured(passwords.clone(), Instant::now());
         Arc::make_mut(&mut self.credentials).passwords = passwords;
         Ok(())
     }
@@ -732,7 +734,7 @@ fn state_config(
 
 /// Returns the passwords to use, given the key from the settings and the stored `trust`, if that
 /// is readable.
-fn select_passwords(configured: Option<PasswordKey>, trust: Option<&mut Trust>) -> Passwords {
+fn select_passwords(configured: Option<PasswordKeys>, trust: Option<&mut Trust>) -> Passwords {
     match (configured, trust) {
         (None, _) => Passwords::default(),
         (Some(configured), Some(trust)) => trust.select_passwords(configured),
@@ -741,8 +743,8 @@ fn select_passwords(configured: Option<PasswordKey>, trust: Option<&mut Trust>) 
 }
 
 /// Derives the key of the password, if one is set. Takes tens of milliseconds.
-fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKey> {
-    match PasswordKey::derive(config.password.as_ref()?) {
+fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKeys> {
+    match PasswordKeys::derive(config.password.as_ref()?) {
         Ok(key) => Some(key),
         Err(error) => {
             let what = format!(
@@ -754,7 +756,7 @@ fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKey> {
                 Warning::new(Code::MESH_UNAVAILABLE, what, remedy),
             );
             // Leaving the key out would turn authentication off.
-            Some(PasswordKey::random())
+            Some(PasswordKey::random().into())
         }
     }
 }

@@ -10,7 +10,7 @@ use weave_common::types::PeerId;
 
 use super::codec;
 use super::lapsed::Lapse;
-use super::password::{Fingerprint, Keyring, PasswordKey, Passwords};
+use super::password::{Fingerprint, Keyring, PasswordKey, PasswordKeys, Passwords};
 
 /// Format version of the stored keyring.
 const FORMAT: u8 = 1;
@@ -48,18 +48,31 @@ impl Trust {
     /// The keyring replaces every password that this host or the mesh has had. A password that is
     /// new is the operator's way to move the host to another mesh, so it takes precedence. The
     /// keyring stays stored meanwhile, in case that password is a mistake.
-    pub(super) fn select_passwords(&mut self, configured: PasswordKey) -> Passwords {
-        let fingerprint = configured.fingerprint();
-        let is_superseded = self.superseded.contains(&fingerprint);
-        self.seen.insert(fingerprint);
+    pub(super) fn select_passwords(&mut self, keys: PasswordKeys) -> Passwords {
+        // A host stays with the exact bytes if its mesh has been using those.
+        let (configured, alias) = match keys.verbatim {
+            Some(verbatim) if self.is_in_use(&verbatim) => (verbatim, Some(keys.normalised)),
+            verbatim => (keys.normalised, verbatim),
+        };
+        self.seen.insert(configured.fingerprint());
 
-        let mut passwords = Passwords::new(configured.clone());
-        if let Some(StoredKeyring(keyring)) = &self.keyring
-            && (is_superseded || keyring.has_used(&configured))
-        {
-            passwords.keyring = Some(Arc::clone(keyring));
+        Passwords {
+            keyring: self.keyring_of(&configured).cloned(),
+            configured: Some(configured),
+            alias,
         }
-        passwords
+    }
+
+    /// Returns whether the previous instance used `key`, or a keyring in its place.
+    fn is_in_use(&self, key: &PasswordKey) -> bool {
+        let credential = Credential::Password(key.fingerprint());
+        self.accepted.contains(&credential) || self.keyring_of(key).is_some()
+    }
+
+    /// Returns the keyring if it takes the place of `key`.
+    fn keyring_of(&self, key: &PasswordKey) -> Option<&Arc<Keyring>> {
+        let StoredKeyring(keyring) = self.keyring.as_ref()?;
+        (self.superseded.contains(&key.fingerprint()) || keyring.has_used(key)).then_some(keyring)
     }
 
     pub(super) fn keyring(&self) -> Option<&Keyring> {
@@ -105,11 +118,32 @@ mod tests {
     use crate::signature::Signer;
 
     #[test]
+    fn a_mesh_keeps_the_exact_bytes_of_its_password() {
+        let (normalised, verbatim) = (PasswordKey([1; 32]), PasswordKey([2; 32]));
+        let keys = PasswordKeys {
+            normalised: normalised.clone(),
+            verbatim: Some(verbatim.clone()),
+        };
+        let offered = |mut trust: Trust| {
+            let passwords = trust.select_passwords(keys.clone());
+            passwords.for_handshake(PeerId::from_bytes([1; 16]), None)
+        };
+
+        let upgraded = Trust {
+            accepted: [Credential::Password(verbatim.fingerprint())].into(),
+            ..Trust::default()
+        };
+        let old_first = vec![verbatim.clone(), normalised.clone()];
+        assert_eq!(offered(upgraded), Ok(old_first));
+        assert_eq!(offered(Trust::default()), Ok(vec![normalised, verbatim]));
+    }
+
+    #[test]
     fn only_a_new_password_takes_precedence_over_the_keyring() {
         // The settings had password 1 and then 2, which a rotation has replaced with 3.
         let mut trust = Trust::default();
-        trust.select_passwords(PasswordKey([1; 32]));
-        trust.select_passwords(PasswordKey([2; 32]));
+        trust.select_passwords(PasswordKey([1; 32]).into());
+        trust.select_passwords(PasswordKey([2; 32]).into());
         let (origin, key) = (PasswordKey([2; 32]), PasswordKey([3; 32]));
         let signer = Signer::from_seed(&[1; 32]);
         let keyring = Keyring::new(origin, key, BTreeSet::new(), Vec::new(), &signer);
@@ -117,7 +151,7 @@ mod tests {
 
         for (configured, expected) in [(2, 3), (1, 3), (3, 3), (4, 4), (4, 4), (2, 3)] {
             trust = serde_json::from_str(&serde_json::to_string(&trust).unwrap()).unwrap();
-            let passwords = trust.select_passwords(PasswordKey([configured; 32]));
+            let passwords = trust.select_passwords(PasswordKey([configured; 32]).into());
             assert_eq!(passwords.current(), Some(&PasswordKey([expected; 32])));
         }
     }

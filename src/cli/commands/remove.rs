@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use weave_common::lookup::{self, Ambiguous, Match};
 use weave_common::types::{PeerId, Secret};
-use weave_mesh::password::PasswordKey;
+use weave_config::check_new_password;
+use weave_mesh::password::PasswordKeys;
 use weave_mesh::{Candidate, MeshStatus, PeerStatus, Removal};
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::{self, CommandOutcome};
-use crate::cli::{advice, terminal};
+use crate::cli::terminal;
 use crate::control::{Command, PasswordCommand};
 use crate::status::render::{self, Section};
 
@@ -28,6 +29,9 @@ use crate::status::render::{self, Section};
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many bytes of a password file or of standard input are read.
+const MAX_INPUT: u64 = 64 * 1024;
 
 const WHAT_NEXT: &str = "\
 Replace the previous password wherever hosts are provisioned: a host that is built with it cannot
@@ -236,31 +240,38 @@ impl Password {
 impl Change {
     /// Reads the new password, and compares it with the mesh's.
     async fn read(&self, client: &Client) -> Result<NewPassword, CommandError> {
-        let mut line = String::new();
-        if let Some(path) = &self.password_file {
-            let read = File::open(path).and_then(|file| BufReader::new(file).read_line(&mut line));
-            read.map_err(|error| {
+        let text = if let Some(path) = &self.password_file {
+            File::open(path).and_then(read_secret).map_err(|error| {
                 let path = path.display();
                 CommandError::Usage(format!("cannot read the new password from {path}: {error}"))
-            })?;
+            })?
+        } else if self.stdin && io::stdin().is_terminal() {
+            let mut line = String::new();
+            io::stdin().read_line(&mut line)?;
+            Secret::new(line)
         } else if self.stdin {
-            io::stdin().lock().read_line(&mut line)?;
+            read_secret(io::stdin())?
         } else {
             return Ok(NewPassword::Random);
-        }
+        };
 
-        let password = Secret::new(line.trim_end_matches(['\r', '\n']));
-        if password.reveal().is_empty() {
-            let text = "the new password is empty; it must be on the first line";
-            return Err(CommandError::Usage(text.to_owned()));
-        }
-
-        if password_key(&password)? == password_key(&current_password(client).await?)? {
+        let password = Secret::new(text.reveal().lines().next().unwrap_or_default());
+        if is_same_password(&password, &current_password(client).await?)? {
             return Ok(NewPassword::Current);
         }
-        advice::warn_if_short(&password);
-        Ok(NewPassword::Chosen(password))
+        check_new_password(&text).map_err(|reason| {
+            CommandError::Usage(format!(
+                "cannot use the new password: {reason}; choose another, or omit it to get a \
+                 random one"
+            ))
+        })?;
+        Ok(NewPassword::Chosen(password.normalised()))
     }
+}
+
+/// Reads a password and the lines below it, as far as they matter.
+fn read_secret(source: impl Read) -> io::Result<Secret> {
+    io::read_to_string(source.take(MAX_INPUT)).map(Secret::new)
 }
 
 impl Hosts {
@@ -405,11 +416,14 @@ async fn mesh_status(client: &Client) -> Result<MeshStatus, CommandError> {
     report.mesh.ok_or_else(starting)
 }
 
-/// Returns the key of a password, by which two passwords can be compared.
-pub(in crate::cli) fn password_key(password: &Secret) -> Result<PasswordKey, CommandError> {
-    PasswordKey::derive(password).map_err(|error| {
-        CommandError::Failed(format!("cannot derive a key from the password: {error}"))
-    })
+/// Returns whether two passwords admit each other. Either may be a key.
+pub(in crate::cli) fn is_same_password(one: &Secret, other: &Secret) -> Result<bool, CommandError> {
+    let derive = |password| {
+        PasswordKeys::derive(password).map_err(|error| {
+            CommandError::Failed(format!("cannot derive a key from the password: {error}"))
+        })
+    };
+    Ok(derive(one)?.matches(&derive(other)?))
 }
 
 /// Lists the members that remain, asks for confirmation, and gives them a new password.

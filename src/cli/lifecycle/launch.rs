@@ -32,7 +32,7 @@ use super::components::Components;
 use super::docker_host::DockerHost;
 use super::install::{self, NAME};
 use super::joining::{Expectation, NotJoined};
-use super::password::{PasswordFile, PasswordMatch, password_in_use, shut_out};
+use super::password::{PasswordFile, PasswordMatch, check_not_empty, password_in_use, shut_out};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
 use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
@@ -110,9 +110,7 @@ impl Launch {
                 "cannot both set and unset {name}; check the flags and the environment"
             )));
         }
-        if let Some(password) = &given.password {
-            advice::warn_if_short(password);
-        }
+        check_not_empty(&requested)?;
 
         let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
         let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
@@ -425,6 +423,13 @@ impl<'a> Launcher<'a> {
         }
 
         let password_match = self.match_password(&settings, previous).await?;
+        if let Some(password) = &password
+            && (password_match == PasswordMatch::Different
+                || (self.before.version.is_none() && previous.load(paths).0.password.is_none()))
+        {
+            password.check_new()?;
+        }
+
         let mut restart_causes = BTreeSet::new();
         if let Some(plugin) = running {
             restart_causes = self.settings_needing_restart(plugin, &wanted);

@@ -1,16 +1,16 @@
 //! The password of a launch: where it is stored, and how it relates to the one that the host has.
 
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::{env, fs, io};
 
 use weave_common::paths::Paths;
 use weave_common::store;
 use weave_common::types::Secret;
-use weave_config::{STORED_PASSWORD, Settings};
+use weave_config::{InvalidSetting, RawSettings, STORED_PASSWORD, Settings, check_new_password};
 
 use super::joining::NotJoined;
 use crate::cli::client::Client;
-use crate::cli::commands::remove::password_key;
+use crate::cli::commands::remove::is_same_password;
 use crate::cli::error::CommandError;
 use crate::control::{Command, PasswordCommand};
 
@@ -32,7 +32,7 @@ impl PasswordMatch {
         current: &Secret,
         client: &Client,
     ) -> Result<Self, CommandError> {
-        if password_key(wanted)? == password_key(current)? {
+        if is_same_password(wanted, current)? {
             return Ok(Self::Same);
         }
 
@@ -82,12 +82,26 @@ impl PasswordFile {
         let Ok(stored) = fs::read_to_string(&self.path) else {
             return false;
         };
-        let stored = Secret::new(stored);
 
         // `weave password` prints a password's key, which stands for the password.
-        let key =
-            |line: &Secret| password_key(&Secret::new(line.reveal().strip_suffix('\n')?)).ok();
-        stored == *contents || key(&stored).is_some_and(|stored| Some(stored) == key(contents))
+        let line = |text: &str| Secret::new(text.lines().next().unwrap_or_default());
+        is_same_password(&line(&stored), &line(contents.reveal())).unwrap_or(false)
+    }
+
+    /// Checks a password that this host has not used before.
+    pub(super) fn check_new(&self) -> Result<(), CommandError> {
+        let text = match &self.contents {
+            Some(contents) => contents.clone(),
+            None => Secret::new(fs::read_to_string(&self.path)?),
+        };
+
+        check_new_password(&text).map_err(|reason| {
+            CommandError::Usage(format!(
+                "cannot use this password: {reason}; generate one with `openssl rand -hex 16`\n\
+                 if a mesh already uses it, launch with the WEAVE_PASSWORD that `weave password` \
+                 prints on one of its hosts"
+            ))
+        })
     }
 
     /// Stores the password so that only root can read it.
@@ -103,6 +117,23 @@ impl PasswordFile {
                 self.name
             ))),
         }
+    }
+}
+
+/// Refuses a password variable that is set but empty, as it is when a script has failed to get the
+/// secret. The daemon cannot, because Docker sets all variables of a plugin.
+pub(super) fn check_not_empty(requested: &RawSettings) -> Result<(), InvalidSetting> {
+    const VARIABLES: [&str; 2] = ["WEAVE_PASSWORD", "WEAVE_PASSWORD_FILE"];
+    if VARIABLES.iter().any(|name| requested.contains(name)) {
+        return Ok(());
+    }
+
+    match VARIABLES.iter().find(|name| env::var_os(name).is_some()) {
+        Some(name) => {
+            let reason = "must not be empty; give it a value, or unset it";
+            Err(InvalidSetting::new(name, None, reason))
+        }
+        None => Ok(()),
     }
 }
 

@@ -12,10 +12,12 @@
 //! outdated, so the settings that [grant trust](TRUST) do not use it.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use weave_common::paths::Paths;
 use weave_common::store::{Document, Report, Store, StoreError};
-use weave_config::{RELOADABLE, RawSettings};
+use weave_config::{RELOADABLE, RawSettings, STORED_PASSWORD};
 use weave_docker::engine::Plugin;
 
 use super::bundle::{self, Variables};
@@ -108,6 +110,20 @@ impl SavedSettings {
     /// Returns whether the last launch finished configuring this plugin.
     pub(super) fn is_applied_to(&self, plugin: Option<&Plugin>) -> bool {
         self.replacing.is_none() && plugin.is_some_and(|plugin| self.describes(plugin))
+    }
+
+    /// Returns the password file of the last launch, if `plugin` has been installed since then and
+    /// so has lost the setting. Without a record, that is the file in which launch stores passwords.
+    pub(in crate::cli) fn lost_password_file(&self, plugin: &str, paths: &Paths) -> Option<&str> {
+        if self.plugin.as_deref() == Some(plugin) {
+            return None;
+        }
+
+        match self.variables.get("WEAVE_PASSWORD_FILE") {
+            Some(file) if !file.is_empty() => Some(file),
+            _ if paths.resolve(Path::new(STORED_PASSWORD)).exists() => Some(STORED_PASSWORD),
+            _ => None,
+        }
     }
 
     /// Returns the effective value of a variable that Docker holds as `value`.

@@ -83,20 +83,33 @@ struct Sources {
     args: Vec<String>,
     paths: Paths,
     store: Store,
-    is_plugin: bool,
+    /// The ID of the managed plugin, if the daemon is one.
+    plugin: Option<String>,
 }
 
 impl Sources {
     fn load(&self) -> LoadedSettings {
         let mut variables: Vec<_> = std::env::vars_os().collect();
         let mut unreadable = None;
-        if self.is_plugin {
+        if self.plugin.is_some() {
             unreadable = self.resolve_managed(&mut variables);
         } else {
             add_launch_defaults(&mut variables);
         }
 
-        let (settings, mut rejected) = Settings::load(variables, &self.args, &self.paths);
+        let (mut settings, mut rejected) =
+            Settings::load(variables.clone(), &self.args, &self.paths);
+        if settings.password.is_none()
+            && let Some(file) = self.lost_password_file()
+        {
+            variables.push(("WEAVE_PASSWORD_FILE".into(), file.into()));
+            (settings, rejected) = Settings::load(variables, &self.args, &self.paths);
+        }
+
+        // Text that makes no sense here may be a misplaced secret, and any user can read the status.
+        for setting in &mut rejected {
+            setting.value = None;
+        }
         rejected.extend(unreadable.map(|reason| Rejected {
             setting: LAUNCH_RECORD.to_owned(),
             value: None,
@@ -104,6 +117,13 @@ impl Sources {
             effective: None,
         }));
         LoadedSettings { settings, rejected }
+    }
+
+    /// Returns the password file that this host had before its plugin was reinstalled.
+    fn lost_password_file(&self) -> Option<String> {
+        let saved = SavedSettings::load(&self.store).unwrap_or_default();
+        let file = saved.lost_password_file(self.plugin.as_ref()?, &self.paths)?;
+        Some(file.to_owned())
     }
 
     /// Gives the variables that `weave launch` manages their current values. If its record is
@@ -165,7 +185,7 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
         args: args.to_vec(),
         paths: paths.clone(),
         store: store.clone(),
-        is_plugin: plugin.is_some(),
+        plugin: plugin.clone(),
     };
     let loaded = sources.load();
     let log_filter = logging::start(&loaded.settings.log_level, plugin.is_some());

@@ -25,6 +25,54 @@ pub struct PasswordKey(pub [u8; 32]);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Fingerprint(String);
 
+/// The keys that a password from the settings can stand for.
+#[derive(Debug, Clone)]
+pub struct PasswordKeys {
+    /// The key of the [normalised](Secret::normalised) password.
+    pub normalised: PasswordKey,
+    /// The key of its exact bytes, if those differ. An existing mesh may use that one.
+    pub verbatim: Option<PasswordKey>,
+}
+
+impl PasswordKeys {
+    /// Derives the keys of `password`. Blocks the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`PasswordKey::derive`].
+    pub fn derive(password: &Secret) -> Result<Self, argon2::Error> {
+        let verbatim = PasswordKey::derive(password)?;
+        let normalised = password.normalised();
+        if normalised == *password || normalised.reveal().is_empty() {
+            return Ok(verbatim.into());
+        }
+
+        Ok(Self {
+            normalised: PasswordKey::derive(&normalised)?,
+            verbatim: Some(verbatim),
+        })
+    }
+
+    /// Returns whether the two passwords have a key in common.
+    pub fn matches(&self, other: &Self) -> bool {
+        self.all()
+            .any(|key| other.all().any(|theirs| theirs == key))
+    }
+
+    fn all(&self) -> impl Iterator<Item = &PasswordKey> {
+        self.verbatim.iter().chain([&self.normalised])
+    }
+}
+
+impl From<PasswordKey> for PasswordKeys {
+    fn from(normalised: PasswordKey) -> Self {
+        Self {
+            normalised,
+            verbatim: None,
+        }
+    }
+}
+
 impl PasswordKey {
     /// Returns the key of a password.
     ///
@@ -88,6 +136,19 @@ mod tests {
         let derive = |text| PasswordKey::derive(&Secret::new(text)).unwrap();
         assert_eq!(derive("one"), derive("one"));
         assert_ne!(derive("one"), derive("two"));
+    }
+
+    #[test]
+    fn a_password_means_the_same_however_it_was_saved() {
+        let derive = |text: &str| PasswordKeys::derive(&text.into()).unwrap();
+        let clean = derive("cr\u{e8}me horse");
+        let token = format!("{} ", clean.normalised.token().reveal());
+
+        for text in ["\u{feff} cre\u{300}me horse\t\r\n", &token] {
+            assert_eq!(derive(text).normalised, clean.normalised, "{text:?}");
+        }
+        assert!(!derive("creme horse").matches(&clean));
+        assert!(!derive(" ").matches(&derive("\t")));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use thiserror::Error;
 use weave_common::types::PeerId;
 
 pub(crate) use self::key::Fingerprint;
-pub use self::key::PasswordKey;
+pub use self::key::{PasswordKey, PasswordKeys};
 pub use self::keyring::{Diverged, Keyring, RemovedHost, RotationId};
 use crate::session::refusal::Refusal;
 
@@ -28,6 +28,8 @@ use crate::session::refusal::Refusal;
 pub struct Passwords {
     /// The password from the settings, if one is set.
     pub configured: Option<PasswordKey>,
+    /// The other one of its [`PasswordKeys`], which hosts that were given other bytes may use.
+    pub alias: Option<PasswordKey>,
     /// The keyring, if it has replaced that password.
     pub keyring: Option<Arc<Keyring>>,
 }
@@ -49,7 +51,7 @@ impl Passwords {
     pub fn new(configured: PasswordKey) -> Self {
         Self {
             configured: Some(configured),
-            keyring: None,
+            ..Self::default()
         }
     }
 
@@ -61,9 +63,14 @@ impl Passwords {
         }
     }
 
+    /// Returns whether `key` is that of the password in the settings.
+    pub(crate) fn is_configured(&self, key: &PasswordKey) -> bool {
+        self.configured.as_ref() == Some(key) || self.alias.as_ref() == Some(key)
+    }
+
     /// Returns whether the settings have a password that the keyring has replaced.
     pub(crate) fn has_outdated_setting(&self) -> bool {
-        self.configured.as_ref() != self.current()
+        self.current().is_some_and(|key| !self.is_configured(key))
     }
 
     /// Returns the latest rotation, which a handshake announces to the other side.
@@ -84,6 +91,7 @@ impl Passwords {
     ) -> Result<Vec<PasswordKey>, Refusal> {
         let mut keys = Vec::from_iter(self.current().cloned());
         let Some(keyring) = &self.keyring else {
+            keys.extend(self.alias.clone());
             return Ok(keys);
         };
         if keyring.has_removed(peer) {

@@ -99,9 +99,7 @@ impl Roster {
         let peer = session.peer;
         let Some(keyring) = &self.passwords.keyring else {
             return match &session.password {
-                Some(key) if Some(key) != self.passwords.current() => {
-                    Err(Refusal::PasswordMismatch)
-                }
+                Some(key) if !self.passwords.is_configured(key) => Err(Refusal::PasswordMismatch),
                 _ => Ok(()),
             };
         };

@@ -701,7 +701,7 @@ pub(crate) mod tests {
     pub(crate) fn credentials(password: Option<u8>) -> Arc<Credentials> {
         let passwords = Passwords {
             configured: password.map(|byte| PasswordKey([byte; 32])),
-            keyring: None,
+            ..Passwords::default()
         };
         let identity = Identity::generate();
         Arc::new(Credentials::new(identity, passwords, NICKNAME, 6783))

@@ -50,14 +50,9 @@ impl MeshState {
         self.stop_dialling_removed();
     }
 
-    /// Sets the password that the settings have now. The current password must stay the same.
-    pub fn handle_configured_key(&mut self, configured: Option<PasswordKey>, now: Instant) {
-        let roster = &mut self.members.roster;
-        let keyring = roster.keyring().cloned();
-        roster.set_passwords(Passwords {
-            configured,
-            keyring,
-        });
+    /// Sets the passwords after a change of the settings. The current one must stay the same.
+    pub fn handle_reconfigured(&mut self, passwords: Passwords, now: Instant) {
+        self.members.roster.set_passwords(passwords);
         self.publish_rotation(now);
     }
 
@@ -254,8 +249,8 @@ impl MeshState {
         let keyring = Arc::new(keyring);
         let roster = &mut self.members.roster;
         roster.set_passwords(Passwords {
-            configured: roster.passwords().configured.clone(),
             keyring: Some(Arc::clone(&keyring)),
+            ..roster.passwords().clone()
         });
         self.actions.push(Action::Keyring(Arc::clone(&keyring)));
 

@@ -113,17 +113,17 @@ assert_contains "$(on 1 timeout 60 "$WEAVE" setup)" 'is ready'
 mesh_ready 2
 
 scenario 'a mesh gets its first password host by host, but not by accident'
-assert_exit 1 'run `weave stop` before' launch 1 --password=hunter2
+assert_exit 1 'run `weave stop` before' launch 1 --password=correct-horse
 mesh_ready 2
 on 1 test ! -e /var/lib/weave/password
 weave 1 stop
-assert_exit 1 'keeps trying' launch 1 --password=hunter2 --wait=1s
-launch 2 --password=hunter2 --wait=4m >/dev/null
+assert_exit 1 'keeps trying' launch 1 --password=correct-horse --wait=1s
+launch 2 --password=correct-horse --wait=4m >/dev/null
 
 scenario 'the password is hidden from users of the host and of Docker'
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is set'
-assert_omits hunter2 d 1 plugin inspect "$PLUGIN"
-assert_omits hunter2 on 1 ps -eww -o args=
+assert_omits correct-horse d 1 plugin inspect "$PLUGIN"
+assert_omits correct-horse on 1 ps -eww -o args=
 assert_eq "$(on 1 stat -c %a /var/lib/weave/password)" 600 'mode of the password file'
 launch 1 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still set'

@@ -24,7 +24,7 @@ scenario "a network of another driver has the default network's name"
 docker_state() { d 1 plugin ls; d 1 network ls -q; on 1 sh -c 'ip -br link; nft list tables; ip netns list'; }
 d 1 network create weave >/dev/null
 before=$(docker_state)
-assert_exit 1 'network `weave`: ' launch 1 --port 7000 --password=first
+assert_exit 1 'network `weave`: ' launch 1 --port 7000 --password=first-password
 assert_eq "$(docker_state)" "$before" 'Docker after a failed first launch'
 on 1 test ! -e /var/lib/weave/password
 d 1 network rm weave >/dev/null
@@ -55,13 +55,13 @@ on 1 rm -rf /run/weave
 scenario 'the tunnel could not carry any traffic'
 start_helper socat -u UDP6-RECV:6783 /dev/null
 wait_for 10 eval 'on 1 ss -Hlun | matches :6783'
-assert_exit 1 'another program uses UDP port 6783' launch 1 --password=second
+assert_exit 1 'another program uses UDP port 6783' launch 1 --password=second-password
 stop_helper
 on 1 mount -t tmpfs -o ro tmpfs /dev/net
-assert_exit 1 'cannot open /dev/net/tun' launch 1 --password=second
+assert_exit 1 'cannot open /dev/net/tun' launch 1 --password=second-password
 on 1 umount /dev/net
 
-launch 1 --port 7000 --password=second --mtu=1300 >/dev/null
+launch 1 --port 7000 --password=second-password --mtu=1300 >/dev/null
 
 scenario 'invalid settings change nothing'
 before="$(plugin_settings 1) $(daemon_pid 1)"
@@ -92,7 +92,7 @@ lab plugin 1 enable
 wait_for 10 weave 1 status
 before=$(plugin_state)
 for program in "$WEAVE" "$WORK/next"; do
-  PROGRAM=$program assert_exit 1 'weaveDNS: ' launch 1 --password=third --dns-listen-address 127.0.0.1:7100
+  PROGRAM=$program assert_exit 1 'weaveDNS: ' launch 1 --password=third-password --dns-listen-address 127.0.0.1:7100
   assert_eq "$(plugin_state)" "$before" 'the plugin after a failed launch'
   d 1 restart bystander >/dev/null
 done

@@ -9,10 +9,10 @@ lab_up 2
 reports() { launch "$1" "${@:3}" 2>&1 | matches -- "$2"; } # N PATTERN ARGS...
 is_connected() { wait_for 15 reports 2 "$UNDERLAY.1: connected to host1 (tunnel, encrypted)"; }
 
-launch 1 --port 7000 --password=first $UNDERLAY.1 $UNDERLAY.2 >/dev/null
+launch 1 --port 7000 --password=first-password $UNDERLAY.1 $UNDERLAY.2 >/dev/null
 wait_for 15 reports 1 "$UNDERLAY.2: connection refused"
 wait_for 15 reports 1 "$UNDERLAY.1: this host"
-assert_exit 1 'keeps trying' launch 2 --port 7000 --password=second --wait=1s $UNDERLAY.1
+assert_exit 1 'keeps trying' launch 2 --port 7000 --password=second-password --wait=1s $UNDERLAY.1
 is_rejected() { # without --wait
   local output code=0
   output=$(launch 2 2>&1) || code=$?
@@ -21,8 +21,8 @@ is_rejected() { # without --wait
 wait_for 30 is_rejected
 
 # The state of a launch that was killed after storing the password, before the daemon has read it.
-on 2 sh -c 'printf "first\n\n" >/var/lib/weave/password'
-launch 2 --password=first --wait=4m >/dev/null
+on 2 sh -c 'printf "first-password\n\n" >/var/lib/weave/password'
+launch 2 --password=first-password --wait=4m >/dev/null
 is_connected
 
 # A member changes its port only after a stop. Both hosts then name the ports.

@@ -158,7 +158,7 @@ weave 3 reset --yes
 on 3 rm /usr/local/bin/weave
 sed -e "s|https://files.example.com/weave-amd64|file://$WEAVE|; s/192\.0\.2/$UNDERLAY/" \
   -e "s/SHA256-OF-THE-BINARY/$(sha256sum <"$WEAVE" | cut -d' ' -f1)/" \
-  -e 's/choose-a-long-one/the-third-password-of-the-mesh/' "$example" >"$files/user-data"
+  -e 's/FILL-IN/the-third-password-of-the-mesh/' "$example" >"$files/user-data"
 cloud_init() { # MODULE...
   cloud_python -c 'import subprocess, sys
 from cloudinit import util

@@ -10,10 +10,10 @@ ttl() { value 1 '{{.dns.ttl_seconds}}'; }
 
 lab_up 2
 on 1 rmdir /var/lib/weave
-assert_exit 0 'would have installed' launch 1 --dry-run --password=first
+assert_exit 0 'would have installed' launch 1 --dry-run --password=first-password
 on 1 test ! -e /var/lib/weave
-launch 1 --password=first $UNDERLAY.8 $UNDERLAY.9 >/dev/null
-launch 2 --password=first $UNDERLAY.9 >/dev/null
+launch 1 --password=first-password $UNDERLAY.8 $UNDERLAY.9 >/dev/null
+launch 2 --password=first-password $UNDERLAY.9 >/dev/null
 before=$(daemons)
 
 scenario 'peers, which also decide on the quorum'
@@ -55,9 +55,9 @@ assert_eq "$(daemons)" "$before" "the daemons' processes"
 assert_eq "$(weave 1 logs | grep -c 'Docker API proxy listening')" 1 'starts of the proxy'
 
 scenario 'a password that would shut the host out is undone'
-assert_exit 0 'would shut this host out' launch 1 --dry-run --password=second
-assert_exit 1 'weave password --change' launch 1 --password=second
-assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" first 'stored password'
+assert_exit 0 'would shut this host out' launch 1 --dry-run --password=second-password
+assert_exit 1 'weave password --change' launch 1 --password=second-password
+assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" first-password 'stored password'
 mesh_ready 2
 wait_for 15 reaches 2 c2 "$one"
 
@@ -91,8 +91,8 @@ assert_contains "$(scrape three.example)" --status-names
 
 scenario 'neither a replaced password nor its successor restarts the daemon'
 mesh_ready 2
-weave 2 password --change --stdin --yes <<<third >/dev/null
-for password in first third; do launch_as_previewed 2 false --password=$password; done
+weave 2 password --change --stdin --yes <<<third-password >/dev/null
+for password in first-password third-password; do launch_as_previewed 2 false --password=$password; done
 
 scenario 'without its record, the daemon has the settings of the last restart but no trust, and says so'
 launch 1 --dns-ttl 5 >/dev/null

@@ -73,7 +73,7 @@ scenario 'new settings are merged with existing ones, including those from `dock
 name=$(report 1 | jq -r .mesh.id)
 weave 2 stop
 wait_for 10 has_connections 1 0
-WEAVE_PASSWORD=new PROGRAM=$other launch 1 --ipalloc-takeover-after=never >/dev/null
+WEAVE_PASSWORD=new-password PROGRAM=$other launch 1 --ipalloc-takeover-after=never >/dev/null
 settings=$(weave 1 status settings)
 assert_contains "$settings" 'set, from the file'
 assert_contains "$settings" never

@@ -5,7 +5,7 @@
 
 lab_up 3
 swarm_make 3
-launch 1 --password choose-a-long-one >/dev/null
+launch 1 --password correct-horse >/dev/null
 
 assert_exit 1 'has not joined the mesh' launch 2
 
@@ -18,5 +18,5 @@ wait_for 30 d 3 node ls
 assert_exit 1 'rejected' launch 3 --password another-long-one
 
 weave 3 reset --yes --force >/dev/null
-assert_exit 0 'connected to host1' launch 2 --password choose-a-long-one
+assert_exit 0 'connected to host1' launch 2 --password correct-horse
 launch_down

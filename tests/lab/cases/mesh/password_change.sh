@@ -34,13 +34,14 @@ wait_for 10 status_omits 1 'their password differs'
 
 echo 'with one command, and without a restart'
 daemons=$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)
-change() { weave 2 password --change --stdin --json "$@" <<<newer; }
+change() { weave 2 password --change --stdin --json "$@" <<<newer-password; }
 assert_exit 2 'pass --yes' change
-assert_exit 0 'fewer than 12 characters' change --yes
+assert_exit 2 'fewer than 8 characters' weave 2 password --change --stdin --yes <<<short
+assert_exit 0 'replaced the password' change --yes
 assert_eq "$(change --yes | jq .changed)" false 'whether repeating the command changes anything'
 reach
 assert_eq "$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)" "$daemons" "the daemons' processes"
-change_settings 3 newer
+change_settings 3 newer-password
 change_settings 1 new
 wait_for 10 names_outdated 2 'host1, host2'
 

@@ -84,7 +84,7 @@ scenario 'installation starts nothing'
 assert_contains "$(readme_follow 'Install the Debian package')" 'weave launch'
 assert_empty d 1 plugin ls -q
 assert_contains "$(on 1 dpkg --listfiles weave-net)" /usr/share/man/man1/weave-launch.1.gz
-typed 1 'WEAVE_PASSWORD=choose-a-long-one weave launch'
+typed 1 'WEAVE_PASSWORD=correct-horse weave launch'
 container_has_network
 name=$(value 1 '{{.mesh.id}}') daemon=$(daemon_pid 1)
 [[ -n $name ]] || fail 'the report has no peer ID'

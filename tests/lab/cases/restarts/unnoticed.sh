@@ -32,7 +32,7 @@ assert_unnoticed() { # WHAT
   if grep -vx ok "${logs[@]}"; then fail "requests failed during $1"; fi
 }
 
-PROGRAM=${FROM_BINARY:-} launch_up 3 --password=first --publish-ports 80
+PROGRAM=${FROM_BINARY:-} launch_up 3 --password=first-password --publish-ports 80
 outside_up
 for number in 1 2 3; do nginx_image $number; done
 d 1 run -d --name web1 --network weave nginx:alpine >/dev/null
