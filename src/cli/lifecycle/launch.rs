@@ -427,7 +427,7 @@ impl<'a> Launcher<'a> {
             && (password_match == PasswordMatch::Different
                 || (self.before.version.is_none() && previous.load(paths).0.password.is_none()))
         {
-            password.check_new()?;
+            password.check_new(&settings, paths).await?;
         }
 
         let mut restart_causes = BTreeSet::new();

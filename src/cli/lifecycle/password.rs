@@ -3,10 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use futures_util::future::join_all;
 use weave_common::paths::Paths;
+use weave_common::peer_address::Host;
 use weave_common::store;
 use weave_common::types::Secret;
 use weave_config::{InvalidSetting, RawSettings, STORED_PASSWORD, Settings, check_new_password};
+use weave_mesh::password::PasswordKeys;
+use weave_mesh::session::probe;
+use weave_resolver::Resolver;
 
 use super::joining::NotJoined;
 use crate::cli::client::Client;
@@ -88,20 +93,29 @@ impl PasswordFile {
         is_same_password(&line(&stored), &line(contents.reveal())).unwrap_or(false)
     }
 
-    /// Checks a password that this host has not used before.
-    pub(super) fn check_new(&self) -> Result<(), CommandError> {
+    /// Checks a password that this host has not used before. Any is valid that a listed host has.
+    pub(super) async fn check_new(
+        &self,
+        settings: &Settings,
+        paths: &Paths,
+    ) -> Result<(), CommandError> {
         let text = match &self.contents {
             Some(contents) => contents.clone(),
             None => Secret::new(fs::read_to_string(&self.path)?),
         };
 
-        check_new_password(&text).map_err(|reason| {
-            CommandError::Usage(format!(
-                "cannot use this password: {reason}; generate one with `openssl rand -hex 16`\n\
-                 if a mesh already uses it, launch with the WEAVE_PASSWORD that `weave password` \
-                 prints on one of its hosts"
-            ))
-        })
+        let Err(reason) = check_new_password(&text) else {
+            return Ok(());
+        };
+        if is_used_by_a_peer(settings, paths).await {
+            return Ok(());
+        }
+
+        Err(CommandError::Usage(format!(
+            "cannot use this password: {reason}; generate one with `openssl rand -hex 16`\n\
+             if a mesh already uses it, name one of its running hosts, or launch with the \
+             WEAVE_PASSWORD that `weave password` prints there"
+        )))
     }
 
     /// Stores the password so that only root can read it.
@@ -118,6 +132,29 @@ impl PasswordFile {
             ))),
         }
     }
+}
+
+/// Returns whether one of the hosts in `settings` has the same password.
+async fn is_used_by_a_peer(settings: &Settings, paths: &Paths) -> bool {
+    let Some(Ok(keys)) = settings.password.as_ref().map(PasswordKeys::derive) else {
+        return false;
+    };
+    let resolver = Resolver::new(paths.clone());
+
+    let probes = settings.peers.iter().map(async |peer| {
+        let addresses = match peer.host() {
+            Host::Ip(ip) => [*ip].into(),
+            Host::Name(name) => resolver.look_up(name).await.unwrap_or_default(),
+        };
+        let port = peer.port().unwrap_or(settings.port.control());
+        for ip in addresses {
+            if probe::has_password((ip, port).into(), keys.clone()).await {
+                return true;
+            }
+        }
+        false
+    });
+    join_all(probes).await.contains(&true)
 }
 
 /// Refuses a password variable that is set but empty, as it is when a script has failed to get the

@@ -269,6 +269,11 @@ impl Handshake {
         Some(PeerId::of_public_key(&self.remote_key))
     }
 
+    /// Returns whether the other side has proved that it knows one of this side's passwords.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.confirmed.is_some()
+    }
+
     /// Returns whether the handshake has completed successfully.
     pub fn is_done(&self) -> bool {
         matches!(self.phase, Phase::Done(_))

@@ -9,6 +9,7 @@ pub mod identity;
 mod keepalive;
 pub(super) mod listener;
 pub(super) mod membership;
+pub mod probe;
 pub(super) mod refusal;
 pub(super) mod table;
 

@@ -40,11 +40,14 @@ for arguments in '"--mtu=1400 --password=s3cret-one"' $'\xe2\x80\x94password s3c
   assert_omits s3cret lab log 2
 done
 
-scenario 'a short password stays valid on a host that has it'
+scenario 'a short password stays valid in a mesh that has it'
 lab plugin 2 disable -f
 lab plugin 2 set EXTRA_ARGS= WEAVE_PASSWORD=short
 lab plugin 2 enable
 wait_for 10 weave 2 password
-weave 1 stop >/dev/null
+weave 1 reset --yes --force >/dev/null
 WEAVE_PASSWORD=short launch 2 >/dev/null
+WEAVE_PASSWORD=other assert_exit 2 'fewer than 8 characters' launch 1 $UNDERLAY.2
+WEAVE_PASSWORD=short launch 1 $UNDERLAY.2 >/dev/null
+mesh_ready 2
 launch_down
