@@ -353,14 +353,10 @@ async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> weave_tr
     }
 }
 
-/// Trusted subnets count only if a password is set.
 fn encryption_settings(settings: &weave_config::Settings) -> EncryptionSettings {
     EncryptionSettings {
         encrypt: settings.password.is_some(),
-        trusted: match settings.password {
-            Some(_) => settings.trusted_subnets.clone(),
-            None => Vec::new(),
-        },
+        trusted: settings.trusted_subnets.clone(),
     }
 }
 

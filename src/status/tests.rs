@@ -256,7 +256,10 @@ fn report(peers: usize) -> Report {
             let (transport, reason) = match (reachable(n), n % 4) {
                 (false, _) => (Transport::None, "it cannot be reached"),
                 (true, 0) => (Transport::Tunnel, "no response on UDP 6784"),
-                (true, _) => (Transport::Vxlan, "no password is set and UDP 6784 is open"),
+                (true, _) => (
+                    Transport::Vxlan,
+                    "the addresses are private and UDP 6784 is open",
+                ),
             };
             TransportStatus {
                 peer: id(n),

@@ -459,7 +459,7 @@ impl Networks {
         self.with_state(|state| state.handle_path_mtus(widest, paths));
     }
 
-    /// Sets the subnets on which this host allows plaintext even though a password is set.
+    /// Sets the subnets on which this host allows plaintext.
     pub fn set_trusted_subnets(&self, trusted: Vec<IpNet>) {
         self.with_state(|state| state.handle_trusted_subnets(trusted));
     }

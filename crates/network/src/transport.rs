@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_mesh::addresses::is_public;
 
 /// The transport that carries frames to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -70,10 +71,9 @@ impl fmt::Display for PathFault {
 /// The settings that decide where frames may be sent in plaintext.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptionSettings {
-    /// Whether a password is set. If so, all traffic is encrypted, except between hosts that both
-    /// trust the subnet between them.
+    /// Whether a password is set, so that traffic to private addresses is encrypted too.
     pub encrypt: bool,
-    /// The subnets on which this host allows plaintext even though a password is set.
+    /// The subnets on which this host allows plaintext, provided that the other host does too.
     pub trusted: Vec<IpNet>,
 }
 
@@ -85,23 +85,25 @@ impl EncryptionSettings {
 
     /// Returns whether this host allows plaintext to `address`. The peer must allow it too.
     pub fn allows_vxlan_to(&self, address: IpAddr) -> bool {
-        !self.encrypt || is_within(&self.trusted, address)
+        !self.protects(address) || is_within(&self.trusted, address)
     }
 
-    /// Returns the transport to use for a peer until probe results are available.
-    pub(super) fn initial_transport(&self) -> SelectedTransport {
-        if self.encrypt {
-            SelectedTransport {
-                transport: Transport::Tunnel,
-                reason: "a password is set".to_owned(),
-                fault: None,
-            }
+    /// Returns whether traffic to or from `address` is encrypted unless its subnet is trusted.
+    pub fn protects(&self, address: IpAddr) -> bool {
+        self.encrypt || is_public(address)
+    }
+
+    /// Returns the transport to use for a peer at `address` until probe results are available.
+    pub(super) fn initial_transport(&self, address: Option<IpAddr>) -> SelectedTransport {
+        let transport = if self.encrypt || address.is_some_and(is_public) {
+            Transport::Tunnel
         } else {
-            SelectedTransport {
-                transport: Transport::Vxlan,
-                reason: "no password is set; no probe response yet".to_owned(),
-                fault: None,
-            }
+            Transport::Vxlan
+        };
+        SelectedTransport {
+            transport,
+            reason: "no probe response yet".to_owned(),
+            fault: None,
         }
     }
 }

@@ -37,15 +37,15 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 /// Whether traffic to a peer may be unencrypted, given the settings of both hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlaintextPermission {
-    /// No password is set, so encryption is not required.
-    NoPassword,
-    /// A password is set, but both hosts trust the subnet between them.
+    /// No password is set and both addresses are private, so encryption is not required.
+    Private,
+    /// Both hosts trust the subnet between them.
     Trusted,
-    /// A password is set, and neither host trusts the subnet.
+    /// Neither host trusts the subnet.
     Forbidden,
-    /// A password is set, and only this host trusts the subnet.
+    /// Only this host trusts the subnet.
     LocalTrustOnly,
-    /// A password is set, and only the peer trusts the subnet.
+    /// Only the peer trusts the subnet.
     RemoteTrustOnly,
     /// The network that the operator chose has no route to the peer.
     OffNetwork,
@@ -55,9 +55,9 @@ pub(super) enum PlaintextPermission {
 
 impl PlaintextPermission {
     /// Derives the permission from the settings of both hosts.
-    pub(super) const fn of(password: bool, we_trust: bool, they_trust: bool) -> Self {
-        match (password, we_trust, they_trust) {
-            (false, ..) => Self::NoPassword,
+    pub(super) const fn of(needs_trust: bool, we_trust: bool, they_trust: bool) -> Self {
+        match (needs_trust, we_trust, they_trust) {
+            (false, ..) => Self::Private,
             (true, true, true) => Self::Trusted,
             (true, true, false) => Self::LocalTrustOnly,
             (true, false, true) => Self::RemoteTrustOnly,
@@ -71,7 +71,7 @@ impl PlaintextPermission {
 
     /// Returns whether frames may be sent unencrypted.
     pub(super) const fn allows(self) -> bool {
-        matches!(self, Self::NoPassword | Self::Trusted)
+        matches!(self, Self::Private | Self::Trusted)
     }
 }
 
@@ -133,7 +133,7 @@ pub(super) enum Reason {
     Unprobed,
     /// Both hosts trust the subnet, and VXLAN works.
     TrustedSubnet,
-    /// A password is set.
+    /// Plaintext is not permitted.
     Encrypted(PlaintextPermission),
     /// This host cannot send VXLAN.
     NoVxlan,
@@ -184,14 +184,14 @@ impl Reason {
         } = config;
 
         match self {
-            Self::VxlanWorks => format!("no password is set and UDP {vxlan_port} is open"),
-            Self::Unprobed => "no password is set; no probe response yet".to_owned(),
+            Self::VxlanWorks => format!("the addresses are private and UDP {vxlan_port} is open"),
+            Self::Unprobed => "no probe response yet".to_owned(),
             Self::TrustedSubnet => "both hosts trust the subnet".to_owned(),
             Self::Encrypted(PlaintextPermission::LocalTrustOnly) => {
-                "a password is set and the other host does not trust the subnet".to_owned()
+                "the other host does not trust the subnet".to_owned()
             }
             Self::Encrypted(PlaintextPermission::RemoteTrustOnly) => {
-                "a password is set and only the other host trusts the subnet".to_owned()
+                "only the other host trusts the subnet".to_owned()
             }
             Self::Encrypted(PlaintextPermission::OffNetwork) => {
                 "the chosen network does not reach that host".to_owned()
@@ -202,7 +202,7 @@ impl Reason {
             Self::Detour(to) => {
                 format!("the chosen network does not reach that host; the tunnel uses {to}")
             }
-            Self::Encrypted(_) => "a password is set".to_owned(),
+            Self::Encrypted(_) => "the subnet is not trusted".to_owned(),
             Self::NoVxlan => "this host cannot use VXLAN".to_owned(),
             Self::VxlanSilent => format!("no response on UDP {vxlan_port}"),
             Self::VxlanTooSmall => format!("large packets to UDP {vxlan_port} are dropped"),
@@ -240,7 +240,7 @@ impl Choice {
             |choice| matches!(choice.reason, Reason::Encrypted(before) if before.lacks_network()),
         );
         let choice = match plaintext {
-            PlaintextPermission::NoPassword => Self::vxlan(Reason::Unprobed),
+            PlaintextPermission::Private => Self::vxlan(Reason::Unprobed),
             other => Self::tunnel(Reason::Encrypted(other)),
         };
         let is_needed = plaintext.lacks_network() || has_lacked_network;
@@ -486,7 +486,7 @@ mod tests {
     fn evidence(since: Option<Instant>) -> Evidence {
         Evidence {
             reached_since: Some(Instant::now() - FIRST_PROBE_TIMEOUT * 2),
-            plaintext: PlaintextPermission::NoPassword,
+            plaintext: PlaintextPermission::Private,
             address: Some(address()),
             has_worked: false,
             is_behind_nat: false,

@@ -23,9 +23,9 @@ use super::vxlan_probe::{ProbeResult, Target};
 const ME: PeerId = PeerId::from_bytes([1; 16]);
 const PEER: PeerId = PeerId::from_bytes([2; 16]);
 const OTHER: PeerId = PeerId::from_bytes([3; 16]);
-const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
+const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(172, 16, 2, 2));
 /// The address of a host that was allowed before the daemon restarted.
-const FORMER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 99));
+const FORMER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(172, 16, 2, 99));
 const SECOND: Duration = Duration::from_secs(1);
 
 struct Host {
@@ -83,7 +83,6 @@ impl Host {
             remote: address,
             local,
             interfaces: ["eth0".to_owned()].into(),
-            is_vpn: false,
             route_source: Some(local),
             has_worked: false,
             detour: None,
@@ -215,8 +214,8 @@ impl Host {
             connections: Vec::new(),
             peers: vec![
                 peer(ME, [10, 0, 0, 1]),
-                peer(PEER, [192, 0, 2, 2]),
-                peer(OTHER, [192, 0, 2, 3]),
+                peer(PEER, [172, 16, 2, 2]),
+                peer(OTHER, [172, 16, 2, 3]),
             ],
             counters: Default::default(),
             tombstones: 0,
@@ -245,7 +244,6 @@ fn warns(host: &Host, text: &str) -> bool {
 fn traffic_is_encrypted_while_the_chosen_network_is_down() {
     let choose = |host: &mut Host, detour: Option<IpAddr>| {
         let path = host.choices.paths.get_mut(&PEER).unwrap();
-        path.is_vpn = true;
         path.route_source = detour.is_none().then_some(path.local);
         path.detour = detour;
         host.selector.handle_choices(host.choices.clone());
@@ -258,7 +256,6 @@ fn traffic_is_encrypted_while_the_chosen_network_is_down() {
 
     let mut host = Host::new(ME, false);
     host.find(true, true);
-    assert!(warns(&host, "plaintext to the public address"));
 
     // A path that has never worked has not failed.
     choose(&mut host, Some(public.ip()));
@@ -388,7 +385,7 @@ fn vxlan_is_probed_on_shared_segments_and_selected_when_it_works() {
     assert_eq!(host.probed[&PEER].size, 1464);
     host.path(PEER, direct_to_own_address());
     host.find(true, true);
-    let reason = "no password is set and UDP 7001 is open";
+    let reason = "the addresses are private and UDP 7001 is open";
     assert_eq!(host.last(), (Transport::Vxlan, reason));
     host.selector.handle_shared(SharedPeers::new());
     host.run_actions();
@@ -514,7 +511,7 @@ fn relaying_to_a_peer_causes_probes_but_no_heartbeats() {
 fn a_relay_keeps_its_path_to_a_peer_only_while_it_is_used() {
     let mut mesh = LargeMesh::new(200);
     let host = &mut mesh.host;
-    host.reach(OTHER, [192, 0, 2, 3].into());
+    host.reach(OTHER, [172, 16, 2, 3].into());
     host.selector.handle_relay_request(OTHER, host.now);
 
     // In a mesh of this size, an idle path is probed every 41 seconds. One probe may be lost.
@@ -562,7 +559,7 @@ fn vxlan_filter_allows_only_known_peers_and_former_senders() {
     // Peers reappear gradually after a restart, so former senders stay allowed.
     assert_eq!(host.allowed, BTreeSet::from([ADDRESS, FORMER]));
     host.selector.handle_shared(SharedPeers::new());
-    let other = IpAddr::from([192, 0, 2, 3]);
+    let other = IpAddr::from([172, 16, 2, 3]);
     host.reach(OTHER, other);
     host.wait(SECOND);
     assert_eq!(host.allowed, BTreeSet::from([ADDRESS, other, FORMER]));
@@ -643,14 +640,17 @@ fn password_disables_vxlan_probes_and_selects_the_tunnel() {
     let mut host = Host::new(ME, true);
     host.path(PEER, direct_to_own_address());
     assert!(host.probed.is_empty());
-    assert_eq!(host.last(), (Transport::Tunnel, "a password is set"));
+    assert_eq!(
+        host.last(),
+        (Transport::Tunnel, "the subnet is not trusted")
+    );
 }
 
 #[test]
 fn with_a_password_vxlan_is_probed_where_both_hosts_trust_the_subnet() {
     let mut host = Host::new(ME, true);
     let subnets = |subnet: &str| -> Vec<IpNet> { vec![subnet.parse().unwrap()] };
-    host.selector.config.encryption.trusted = subnets("192.0.2.0/24");
+    host.selector.config.encryption.trusted = subnets("172.16.2.0/24");
     host.wait(SECOND);
     assert!(host.probed.is_empty());
     host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());
@@ -667,7 +667,7 @@ fn a_subnet_that_becomes_trusted_is_probed_before_vxlan_counts_as_blocked() {
     host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());
     host.wait(SECOND * 10);
 
-    let trusted = subnets("192.0.2.0/24");
+    let trusted = subnets("172.16.2.0/24");
     host.selector
         .handle_trusted_subnets(trusted, BTreeSet::new(), host.now);
     host.run_actions();
@@ -753,7 +753,7 @@ fn larger_id_delays_connecting_and_retries_after_failure() {
 #[test]
 fn another_peer_relays_before_tcp_is_tried() {
     let mut host = Host::new(ME, false);
-    let other = [192, 0, 2, 3].into();
+    let other = [172, 16, 2, 3].into();
     host.reach(OTHER, other);
     host.path(OTHER, direct(SocketAddr::new(other, 7000)));
     host.links = vec![OTHER];

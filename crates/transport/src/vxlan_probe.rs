@@ -6,7 +6,7 @@
 //! `offload_probe`).
 //!
 //! Probes are not authenticated. An attacker who forges them can only shift traffic between the
-//! transports, and no probes are sent where a password rules out VXLAN.
+//! transports, and no probes are sent where plaintext is not permitted.
 //!
 //! A path is probed when it is added and on each call to [`VxlanProbes::verify`].
 

@@ -35,7 +35,7 @@ fn password(mesh: &MeshStatus) -> &'static str {
     if mesh.password {
         "set: container traffic is encrypted"
     } else if mesh.swarm {
-        "not set: only nodes of this swarm can join; only networks with `-o encrypted` are encrypted"
+        "not set: only nodes of this swarm can join; traffic is encrypted between public addresses, and with `-o encrypted`"
     } else {
         "not set: any host that can reach this one can join; container traffic is not encrypted"
     }

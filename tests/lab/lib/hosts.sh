@@ -201,7 +201,7 @@ uses_transport() { [[ $(transport "$1" "$2") == "$3"* ]]; } # N M TRANSPORT [REA
 uses_preferred_transports() { # N
   local ways
   ways=$(value "$1" '{{range .transports}}{{.transport}} {{.reason}}{{"\n"}}{{end}}')
-  [[ -n $ways ]] && ! grep -vqE '^(vxlan|tunnel a password)' <<<"$ways"
+  [[ -n $ways ]] && ! grep -vqE '^(vxlan|tunnel .*(trust|password))' <<<"$ways"
 }
 
 # Waits for the preferred transports on all hosts. A busy peer is reached through the tunnel until
@@ -325,6 +325,20 @@ assert_isolated() { # N SENDER M VICTIM ADDRESS [PING-ARGS...]
   for mac in $macs; do
     if grep -F "$mac" "$frames"; then fail "a frame from $2 arrived in $4"; fi
   done
+}
+
+# Pings from a container, and prints what its host's underlay carries: `plaintext` or `ciphertext`.
+underlay_shows() { # N CONTAINER ADDRESS
+  local packets=$WORK/underlay capture
+  : >"$packets.log"
+  on "$1" tcpdump --immediate-mode -qAlni eth0 udp >"$packets" 2>"$packets.log" &
+  capture=$!
+  wait_for 5 grep -q 'listening on' "$packets.log"
+  wait_for 10 on "$1" nsenter -t "$(container_pid "$1" "$2")" -n ping -n -c 3 -i 0.2 -w 3 -s 777 -p "$(hex readable)" "$3"
+  wait_for 5 grep -qE 'length (7[89]|8[0-9])[0-9]' "$packets"
+  on "$1" pkill -f '^tcpdump .* eth0 udp$'
+  wait "$capture" || true
+  if grep -q readable "$packets"; then echo plaintext; else echo ciphertext; fi
 }
 
 hex() { printf %s "$1" | od -An -tx1 | tr -d ' \n'; } # TEXT

@@ -48,7 +48,6 @@ codes! {
     PATH_LOSSY = "path-lossy",
     PATH_SLOW = "path-slow",
     PATH_OFF_NETWORK = "path-off-network",
-    PATH_PUBLIC = "path-public",
     TUNNEL_FAILED = "tunnel-failed",
     VXLAN_FAILED = "vxlan-failed",
 

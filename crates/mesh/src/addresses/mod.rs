@@ -59,8 +59,6 @@ pub struct Path {
     pub local: IpAddr,
     /// The only interfaces by which plaintext may leave.
     pub interfaces: BTreeSet<String>,
-    /// Whether those encrypt it.
-    pub is_vpn: bool,
     /// The source address of the route to `remote`, or `None` unless that uses only `interfaces`.
     pub route_source: Option<IpAddr>,
     /// Whether `remote` has answered on the network before, or the network as a whole has failed.
@@ -300,12 +298,10 @@ impl AddressChooser {
         let route = lookup(remote).filter(|route| self.carries(network, route));
         let mut sources = network.addresses.values().copied();
         let source = sources.find(|ip| ip.is_ipv4() == remote.is_ipv4());
-        let mut interfaces = network.interfaces.iter();
         Some(Path {
             remote,
             local: self.chosen.explicit.or(source)?,
             interfaces: self.host.with_masters(&network.interfaces),
-            is_vpn: interfaces.all(|name| self.host.interfaces.get(name).is_some_and(|i| i.is_vpn)),
             has_worked: distance == 0 || (route.is_none() && network.is_down),
             route_source: route.map(|route| route.source),
             detour: None,

@@ -338,7 +338,7 @@ impl Peer {
     pub(super) fn via(&self, id: PeerId, encryption: &EncryptionSettings) -> Option<Via> {
         let transport = match self.allowed_transport(encryption) {
             Some(selected) => selected.transport,
-            None => encryption.initial_transport().transport,
+            None => encryption.initial_transport(self.address).transport,
         };
 
         match transport {

@@ -677,7 +677,7 @@ fn vxlan_over_ipv6_is_received_from_a_peer_that_is_reached_through_the_tunnel() 
     // The longer header leaves no room for the packets of the running container.
     let moved = MeshEvent::Reachable {
         peer: two.id,
-        address: Some("2001:db8::2".parse().unwrap()),
+        address: Some("fd00::2".parse().unwrap()),
     };
     one.state.handle_mesh_event(moved);
     let forwarding = one.forwarding();

@@ -547,13 +547,17 @@ impl PathSelector {
         let we_trust = peer
             .address
             .is_some_and(|to| is_within(&encryption.trusted, to));
+        let needs_trust = peer
+            .address
+            .map_or(encryption.encrypt, |to| encryption.protects(to));
 
         match &peer.chosen {
             Some(path) if !path.is_down() => {
                 let they_trust = is_within(&peer.trusted, path.local);
-                PlaintextPermission::of(encryption.encrypt, we_trust, they_trust)
+                let needs_trust = needs_trust || encryption.protects(path.local);
+                PlaintextPermission::of(needs_trust, we_trust, they_trust)
             }
-            _ if encryption.encrypt && !we_trust => PlaintextPermission::Forbidden,
+            _ if needs_trust && !we_trust => PlaintextPermission::Forbidden,
             Some(_) => PlaintextPermission::OffNetwork,
             None => PlaintextPermission::NoSharedNetwork,
         }

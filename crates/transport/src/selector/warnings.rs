@@ -1,11 +1,9 @@
-//! Warns about paths that flap, that have left the chosen network, or that others can read.
+//! Warns about paths that flap or that have left the chosen network.
 
 use std::time::{Duration, Instant};
 
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::warnings::{Code, Warning};
-use weave_mesh::addresses::{self, Path};
-use weave_network::Transport;
 use weave_tunnel::PathState;
 
 use super::{PathSelector, Peer};
@@ -19,7 +17,7 @@ const OFF_NETWORK_REMEDY: &str = "check that network on both hosts, and traffic 
 
 impl PathSelector {
     /// Returns each subject with its current warning, if any.
-    pub(crate) fn warnings(&self, now: Instant) -> [(&'static str, Option<Warning>); 4] {
+    pub(crate) fn warnings(&self, now: Instant) -> [(&'static str, Option<Warning>); 3] {
         let has_stopped = |peer: &Peer| self.has_left(peer, now) && peer.path == PathState::Down;
         let stopped = self.list(has_stopped).map(|hosts| {
             let message =
@@ -45,23 +43,10 @@ impl PathSelector {
             Warning::new(Code::PATH_LOSSY, message, remedy).symptom()
         });
 
-        let public = self.list(Peer::gets_public_plaintext).map(|hosts| {
-            let message =
-                format!("container traffic is sent in plaintext to the public address of {hosts}");
-            let remedy = "set the same WEAVE_PASSWORD on all hosts, or launch them with their \
-                          addresses on a VPN or a private network";
-            Warning::new(Code::PATH_PUBLIC, message, remedy)
-        });
-
         [
             ("chosen network down", stopped),
             ("chosen network left", detour),
             ("flapping paths", flapping),
-            // With a password, the operator has declared the subnet as trusted.
-            (
-                "public plaintext",
-                public.filter(|_| !self.config.encryption.encrypt),
-            ),
         ]
     }
 
@@ -113,14 +98,5 @@ impl PathSelector {
         Some(short_list(found.map(|(id, place)| {
             format!("{} at {place}", names.unique(id))
         })))
-    }
-}
-
-impl Peer {
-    fn gets_public_plaintext(&self) -> bool {
-        let is_readable = |path: &Path| addresses::is_public(path.remote) && !path.is_vpn;
-        self.reported
-            .is_some_and(|choice| choice.transport == Transport::Vxlan)
-            && self.chosen.as_ref().is_some_and(is_readable)
     }
 }

@@ -7,7 +7,7 @@
 ring=([1]='4 2' [2]='1 3' [3]='2 4' [4]='3 1')
 partial_mesh ring WEAVE_PASSWORD=correct-horse
 listeners 4
-wait_for 10 uses_transport 1 4 'tunnel a password is set'
+wait_for 10 uses_transport 1 4 'tunnel the subnet is not trusted'
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}" 4:c4:"${there[4]}"
 
 sever 1 4 udp

@@ -17,7 +17,7 @@ uses_transport 1 2 'tunnel traffic is relayed via' || fail 'an idle path has los
 assert_reachable_again 1 c1 "${there[2]}"
 
 for number in 1 2; do on $number nft flush chain inet apart in; done
-wait_for 20 uses_transport 1 2 'tunnel a password is set'
+wait_for 20 uses_transport 1 2 'tunnel the subnet is not trusted'
 tunnel_peers() { report "$1" | jq '.tunnel.peers | length'; } # N
 for number in 3 4; do wait_for 45 prints 0 tunnel_peers $number; done
 assert_reachable_again 1 c1 "${there[2]}"

@@ -15,7 +15,7 @@ has_expected_routes() {
   for number in 1 2 3 4 5 6; do
     for other in 1 2 3 4 5 6; do
       [[ $number != "$other" ]] || continue
-      if [[ " ${ring[number]} " == *" $other "* ]]; then uses_transport $number $other 'tunnel a password is set' || return 1; continue; fi
+      if [[ " ${ring[number]} " == *" $other "* ]]; then uses_transport $number $other 'tunnel the subnet is not trusted' || return 1; continue; fi
       uses_transport $number $other 'tunnel traffic is relayed via' || return 1
       last_logged $number $other 'tunnel.*relayed via' || return 1
     done

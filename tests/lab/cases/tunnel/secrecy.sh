@@ -20,7 +20,7 @@ wait_for 10 reaches 1 c1 "${there[2]}"
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 for number in 1 2 3; do
   assert_contains "$(weave $number status connections)" tunnel
-  assert_contains "$(weave $number status connections)" 'a password is set'
+  assert_contains "$(weave $number status connections)" 'the subnet is not trusted'
   assert_no_vxlan_device $number
 done
 # The largest packet passes unfragmented: 1500 - (20 + 8 + 40 + 14).
@@ -52,7 +52,7 @@ wait_for 10 fetch
 wait_for 10 heard 2
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 on 1 nft delete table inet block
-direct() { for way in '1 2' '2 1'; do uses_transport $way 'tunnel a password is set' || return 1; done; }
+direct() { for way in '1 2' '2 1'; do uses_transport $way 'tunnel the subnet is not trusted' || return 1; done; }
 wait_for 15 direct
 wait_for 10 fetch
 wait $bulk || fail "bulk data: $(<"$WORK/iperf")"

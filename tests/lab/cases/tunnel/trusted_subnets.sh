@@ -13,8 +13,8 @@ local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web; done
 wait_for 10 uses_transport 1 2 'vxlan both hosts trust the subnet'
 wait_for 10 uses_transport 2 1 'vxlan both hosts trust the subnet'
-wait_for 10 uses_transport 1 3 'tunnel a password is set and the other host does not trust the subnet'
-wait_for 10 uses_transport 3 1 'tunnel a password is set and only the other host trusts the subnet'
+wait_for 10 uses_transport 1 3 'tunnel the other host does not trust the subnet'
+wait_for 10 uses_transport 3 1 'tunnel only the other host trusts the subnet'
 for number in 1 2 3; do there[number]=$(address $number c$number web); done
 wait_for 5 reaches 1 c1 "${there[2]}"
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"

@@ -16,7 +16,7 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   wait_for 20 takes b 'tunnel UDP is blocked; the tunnel uses TCP 6783'
   assert_traffic_passes 10.40.0.2
   in_place middle nft delete table bridge t
-  if [[ -z $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel a password is set'; fi
+  if [[ -z $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel the subnet is not trusted'; fi
   # A stream survives UDP being blocked again.
   in_place a timeout 180 iperf3 -c 10.40.0.2 -b 50M -t 40 --json >"$STATE/stream" &
   stream=$!
