@@ -34,7 +34,7 @@ UNIT_TESTS = --lib $(PACKAGES:%=--config profile.$(TEST_PROFILE).package.%.opt-l
 # make would expand `$` in a password, and show it in the process list for the whole build.
 DAEMON_SETTINGS := $(filter-out WEAVE_LAB_%,$(filter SETTINGS EXTRA_ARGS WEAVE_% IPALLOC_%,$(.VARIABLES)))
 ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(name)))),)
-$(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch HOST...)
+$(error make takes no settings. After `make install`, run: weave launch HOST...)
 endif
 
 .PHONY: help root deps demo-deps kernel-deps release-deps test-deps long-deps plugin install uninstall release push quick check findings-index unit-tests integration-tests engines lab-test own-engine-test test test-all page-test upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check release-check minor-release-check bench fuzz lab lab-down demo
@@ -84,7 +84,7 @@ install: root $(if $(BINARY),,deps) plugin ## build and install the weave comman
 	install -D -m 755 plugin/rootfs/weave /usr/local/bin/weave
 	/usr/local/bin/weave manual /usr/local/share
 	@[[ -z $${WEAVE_PASSWORD:-} ]] || echo "make has ignored WEAVE_PASSWORD, and has started nothing."
-	@echo "To start Weave Net, run: WEAVE_PASSWORD='...' weave launch HOST..."
+	@echo "To start Weave Net, run: weave launch HOST..."
 	@echo "To upgrade a running plugin, run: weave launch"
 
 uninstall: ## undo install

@@ -51,7 +51,7 @@ cp -a plugin/. "$BUNDLE"
 install -m 755 "$binary" "$BUNDLE/rootfs/weave"
 lab up 1
 lab image
-lab plugin 1 install ${NAMES:+WEAVE_DNS=true}
+lab plugin 1 install "WEAVE_PASSWORD=WEAVEKEY-1-$(printf 'A%.0s' {1..43})" WEAVE_TRUSTED_SUBNETS=0.0.0.0/0 ${NAMES:+WEAVE_DNS=true}
 for pid in $(pgrep -f '^/weave plugin'); do ! grep -q "/weave-lab/$LAB/host1/" "/proc/$pid/cgroup" || daemon=$pid; done
 
 crowd_start "$work" "$hosts" "$count" ${NAMES:+names} ${POLICY:+policy} "networks=$networks"

@@ -98,10 +98,11 @@ lab_up 3
 serve_external_names
 trap 'kill $upstream; lab down >/dev/null 2>&1; rm -rf "$WORK"' EXIT
 select_binary "${binaries[0]}"
-lab plugin 1 install "WEAVE_PEERS=$UNDERLAY.1"
-lab plugin 3 install "WEAVE_PEERS=$UNDERLAY.1" WEAVE_DNS=true
+trust_underlay
+lab plugin 1 install "WEAVE_PEERS=$(peer_list 3)"
+lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_DNS=true
 select_binary "${binaries[1]}"
-lab plugin 2 install "WEAVE_PEERS=$UNDERLAY.1" WEAVE_DNS=false
+lab plugin 2 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_DNS=false
 local_network 3 web 10.40
 for number in 1 2; do run $number client web; done
 run 3 remote web

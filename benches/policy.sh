@@ -61,6 +61,7 @@ traffic() { # ENDPOINTS
   local number round
   rm -f "$WORK"/{first,tcp,redis}-*
   select_binary "${binaries[0]}"
+  trust_underlay
   mesh_up 2
   # With 16 hosts or more, the rules for ARP would add their own cost.
   crowd_start "$WORK" 13 "$1" policy

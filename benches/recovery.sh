@@ -119,7 +119,7 @@ encrypted_pauses() { # BINARY
 # and the ten seconds of the threat model. All include the time that the polling commands take.
 promises() {
   lab down
-  mesh_up 3
+  mesh_up 3 "WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24"
   local_network 3 web 10.40
   for number in 1 2 3; do run "$number" "c$number" web --ip "10.40.$number.10"; done
 

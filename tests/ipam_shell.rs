@@ -20,6 +20,7 @@ use weave_ipam::{
     AddressRequest, AddressSpace, Config, InUse, Init, Ipam, IpamError, IpamState, MeshCommand,
     Pool, PoolRequest,
 };
+use weave_mesh::password::PasswordKey;
 use weave_mesh::{Kind, Mesh, MeshConfig, MeshEvent};
 
 fn config() -> Config {
@@ -412,6 +413,7 @@ async fn start_in_mesh(
             bind: Some(Ipv4Addr::LOCALHOST.into()),
             port: 0,
             targets: vec![("settings".to_owned(), target.into_iter().collect())],
+            password: Some(PasswordKey([1; 32]).token()),
             ..MeshConfig::default()
         },
         None,

@@ -16,6 +16,7 @@ use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use weave_common::types::PeerId;
+use weave_mesh::password::PasswordKey;
 use weave_mesh::{Kind, Mesh, MeshConfig, MeshEvent, MeshEvents};
 
 /// Small enough for the mesh to be fully connected (see `mesh::dial::view`).
@@ -129,6 +130,7 @@ impl Network {
                 "settings".to_owned(),
                 vec![IpAddr::from(address(target_of(number))).into()],
             )],
+            password: Some(PasswordKey([1; 32]).token()),
             ..MeshConfig::default()
         };
         let launches: Vec<_> = self

@@ -16,6 +16,7 @@ use weave_common::types::PeerId;
 use weave_mesh::gossip::message::{
     Delta, Digest, Entry, Goodbye, MAX_MESSAGE, Message, Position, Routed,
 };
+use weave_mesh::password::pairing::Pairing;
 use weave_mesh::password::{PasswordKey, Passwords, RotationId};
 use weave_mesh::signature::{Signer, x25519_key};
 use weave_mesh::state::{Action, ConnId, KnownPeer, Lapse, MeshState, MeshStateConfig, Session};
@@ -31,6 +32,8 @@ mod addresses;
 mod catalog;
 #[path = "support/effort.rs"]
 mod effort;
+#[path = "mesh_sim/pairing.rs"]
+mod pairing;
 #[path = "mesh_sim/presence.rs"]
 mod presence;
 #[path = "mesh_sim/removal.rs"]
@@ -100,6 +103,8 @@ struct Node {
     membership: Membership,
     /// The passwords for handshakes, which survive a restart.
     passwords: Passwords,
+    /// The persisted pairing state, if the node has generated a key.
+    pairing: Option<Pairing>,
     /// The persisted lapsed peers.
     lapsed: BTreeMap<PeerId, Lapse>,
     /// The current key of every keyring that the node has created or received, even if it did not
@@ -258,6 +263,7 @@ impl Sim {
             hides: false,
             membership: Membership::default(),
             passwords: Passwords::default(),
+            pairing: None,
             lapsed: BTreeMap::new(),
             keys_seen: Vec::new(),
             removed: BTreeSet::new(),
@@ -359,6 +365,9 @@ impl Sim {
         node.view.clear();
         let now = self.now;
         node.state.handle_passwords(node.passwords.clone(), now);
+        if let Some(pairing) = &node.pairing {
+            node.state.handle_pairing(pairing.clone());
+        }
         if !node.truth.is_empty() {
             node.publish_names(now);
         }
@@ -520,7 +529,7 @@ impl Sim {
             rotation: rotations[1 - side],
         });
         if confirmed[0].key.is_none() && keys.iter().any(|keys| !keys.is_empty()) {
-            return Err([Refusal::PasswordMismatch, Refusal::PasswordMismatch]);
+            return Err(self.pair(one, two));
         }
         for side in [0, 1] {
             let Some(key) = &confirmed[side].key else {
@@ -600,6 +609,12 @@ impl Sim {
                 node.keys_seen.push(keyring.key().clone());
                 node.state.handle_keyring_stored(keyring.id(), self.now);
                 node.passwords.keyring = Some(keyring);
+            }
+            Action::Pairing(pairing) => {
+                let node = &mut self.nodes[index];
+                node.passwords.stored = node.state.passwords().stored.clone();
+                node.keys_seen.push(pairing.key().clone());
+                node.pairing = Some(pairing);
             }
             Action::WriteCache(cached) => {
                 let files = &mut self.nodes[index].cached;
@@ -712,8 +727,7 @@ impl Sim {
                 let node = &mut self.nodes[index];
                 if node.alive && node.generation == generation {
                     node.state
-                        .handle_dial_failed(conn, address(other), &refusal, now);
-                    node.state.handle_refusal(peer, &refusal, now);
+                        .handle_handshake_failed(conn, address(other), peer, &refusal, now);
                     self.drain(index);
                 }
             }

@@ -16,6 +16,7 @@ use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
 use weave_common::types::{PeerId, Secret};
 use weave_mesh::gossip::message::MAX_VALUE;
+use weave_mesh::password::PasswordKey;
 use weave_mesh::{ConnectionState, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,6 +32,7 @@ fn config(nickname: &str, target: Option<SocketAddr>) -> MeshConfig {
         bind: Some(Ipv4Addr::LOCALHOST.into()),
         port: 0,
         targets: vec![("settings".to_owned(), targets)],
+        password: Some(PasswordKey([1; 32]).token()),
         ..MeshConfig::default()
     }
 }
@@ -175,16 +177,36 @@ async fn peers_with_the_same_password_connect() {
 }
 
 #[tokio::test]
-async fn wrong_passwords_are_refused_with_a_reason_on_both_sides() {
-    let (differ, mine, yours) = (
-        "passwords differ",
-        "this host requires a password",
-        "the remote host requires a password",
+async fn hosts_without_a_password_pair_once_and_keep_their_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let (one, address) = start(with_password(config("one", None), None));
+    let two = Mesh::start(
+        with_password(config("two", Some(address)), None),
+        Some(store.clone()),
     );
+
+    let status = until_status(&one, |status| !status.waiting.is_empty()).await;
+    assert_eq!((status.waiting[0].id, status.peers.len()), (two.id(), 1));
+    assert_ne!(one.password().unwrap(), two.password().unwrap());
+
+    one.set_targets("command", vec![two.id().to_string().parse().unwrap()]);
+    until(&mut two.subscribe(), reached(one.id())).await;
+    let key = one.password().unwrap();
+    two.stop().await;
+    one.stop().await;
+
+    let two = Mesh::start(with_password(config("two", None), None), Some(store));
+    assert_eq!(two.password().unwrap(), key);
+}
+
+#[tokio::test]
+async fn wrong_passwords_are_refused_with_a_reason_on_both_sides() {
+    let (differ, yours) = ("passwords differ", "the remote host requires a password");
     let cases = [
         (Some("secret"), Some("wrong"), differ, differ),
-        (Some("secret"), None, mine, yours),
-        (None, Some("secret"), yours, mine),
+        (Some("secret"), None, differ, yours),
+        (None, Some("secret"), yours, differ),
     ];
     for (dialled, dialling, reason_there, reason_here) in cases {
         let (there, address) = start(with_password(config("there", None), dialled));

@@ -60,7 +60,8 @@ pub(crate) async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
 
         let (outbox, queue) = mpsc::unbounded_channel();
         let send = sender(&identity, outbox);
-        let credentials = Credentials::new(identity, Passwords::default(), &host.nickname, PORT);
+        let credentials =
+            Credentials::new(identity, Passwords::new(crate::KEY), &host.nickname, PORT);
         let keys = credentials.tunnel_keys();
         let id = keys.peer;
         let transports = Transports::start(keys, host.address, host.mesh_size, send);

@@ -43,10 +43,14 @@ use nix::time::ClockId;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use tokio::time::sleep;
+use weave_mesh::password::PasswordKey;
 use weave_mesh::{Kind, Mesh, MeshConfig, MeshEvent, Records};
 
 use self::records::{Container, Options, records};
 use self::transports::Transports;
+
+/// The key of the mesh, which `benches/crowd.sh` gives to the host under test as a token.
+const KEY: PasswordKey = PasswordKey([0; 32]);
 
 /// Delay between creating a container's endpoint and learning its name.
 const NAME_DELAY: Duration = Duration::from_millis(400);
@@ -79,6 +83,7 @@ fn start(host: Host, others: &[(IpAddr, Mesh)]) -> Mesh {
         discovery: false,
         conn_limit: usize::MAX,
         targets: vec![("settings".to_owned(), others.collect())],
+        password: Some(KEY.token()),
         ..MeshConfig::default()
     };
     let mesh = Mesh::start(config, None);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use weave_common::types::{Mac, SegmentId};
@@ -44,6 +45,8 @@ pub(crate) fn records(
     let mut all = BTreeMap::<_, Vec<(String, Bytes)>>::new();
     let mut add = |kind, id: &str, value| all.entry(kind).or_default().push((id.to_owned(), value));
 
+    let everywhere = vec![IpNet::default()];
+    add(Kind::TRUST, "subnets", encode(&everywhere));
     if options.policy {
         add(Kind::POLICY, "", encode(&None::<String>));
     }

@@ -85,7 +85,9 @@ def weave(lab, binary, encrypted=True, relayed=False):
 
     `weave expose` is no substitute for a container: it adds NAT rules, and saves a namespace.
     """
-    settings = f"WEAVE_PASSWORD={PASSWORD}" if encrypted else ""
+    settings = f"WEAVE_PASSWORD={PASSWORD}"
+    if not encrypted:
+        settings += " WEAVE_TRUSTED_SUBNETS=0.0.0.0/0"
     if relayed:
         for host, other in _pairs(lab):
             host.sh(f"ip route add blackhole {other.underlay}")

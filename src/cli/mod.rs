@@ -68,7 +68,7 @@ const STOP_HELP: &str = "\
 Containers keep running. Traffic within this host and traffic that uses VXLAN are not affected.
 
 Traffic that uses the tunnel is interrupted until the next `weave launch`, because the daemon \
-forwards it. If a password is set, this includes all traffic between hosts, except within \
+forwards it. Outside a swarm, or with a password, this includes all traffic between hosts, except within \
 --trusted-subnets. To see which transport each host uses, run `weave status hosts`.
 
 weaveDNS and the API proxy stop as well.";

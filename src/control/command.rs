@@ -42,12 +42,12 @@ pub(crate) trait Control: ReportSource {
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum Command {
-    /// Connect to other hosts, and reconnect after restarts
+    /// Connect to other hosts or admit them, and reconnect after restarts
     Connect {
         /// Replace all previously configured hosts with these
         #[arg(long)]
         replace: bool,
-        /// Hosts to connect to: `host`, `host:port`, `address:port` or `[IPv6 address]:port`
+        /// Hosts to connect to: `host`, `host:port`, `address:port`, `[IPv6 address]:port`, or the ID of a waiting host
         #[arg(value_name = "HOST", required_unless_present = "replace")]
         peers: Vec<PeerAddress>,
     },

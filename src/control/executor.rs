@@ -167,10 +167,14 @@ fn dns_error(error: DnsError) -> ControlError {
 
 impl Executor {
     fn connect(&self, peers: Vec<PeerAddress>, replace: bool) -> Result<Vec<String>, ControlError> {
-        self.change_targets(|targets, configured| {
-            targets.connect(peers, replace, configured);
+        let output = self.change_targets(|targets, configured| {
+            targets.connect(peers.clone(), replace, configured);
             Vec::new()
-        })
+        })?;
+
+        // Unlike a list in the settings, this command also admits a host that has been replaced.
+        self.daemon.mesh.trust_again(&peers);
+        Ok(output)
     }
 
     /// Removes `peers` from the targets, and returns those that were not among them.
@@ -349,7 +353,7 @@ impl Executor {
             Some(password) => run_blocking(|| PasswordKey::derive(password)).map_err(|error| {
                 ControlError::Refused(format!("failed to derive a key from the password: {error}"))
             })?,
-            None => PasswordKey::random(),
+            None => self.daemon.mesh.random_key().map_err(rotate_error)?,
         };
 
         // Unlike other commands, this one takes effect first: a full disk must not keep a thief in.

@@ -222,7 +222,7 @@ async fn build(
         durable: context.store.clone(),
         runtime: context.runtime_store.clone(),
     };
-    let transport = prepare_transport(context, &stores).await;
+    let transport = prepare_transport(context, &stores, &mesh).await;
     tasks.spawn(namespace_pin::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
@@ -329,13 +329,17 @@ async fn build(
 }
 
 /// Restores the filter for VXLAN senders, and returns the configuration of the transports.
-async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> weave_transport::Config {
+async fn prepare_transport(
+    context: &DaemonContext,
+    stores: &Stores,
+    mesh: &Mesh,
+) -> weave_transport::Config {
     let settings = &context.settings;
 
     let mut rules = VxlanRules::new(settings.port.vxlan());
     rules.resume().await;
 
-    let mut encryption = encryption_settings(settings);
+    let mut encryption = encryption_settings(settings, *mesh.has_key().borrow());
     let former_senders = vxlan_senders::restore_filter(
         &mut encryption,
         &rules,
@@ -353,9 +357,10 @@ async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> weave_tr
     }
 }
 
-fn encryption_settings(settings: &weave_config::Settings) -> EncryptionSettings {
+/// Only a swarm has no key. A generated one in its settings still asks for encryption.
+fn encryption_settings(settings: &weave_config::Settings, has_key: bool) -> EncryptionSettings {
     EncryptionSettings {
-        encrypt: settings.password.is_some(),
+        encrypt: has_key || settings.password.is_some(),
         trusted: settings.trusted_subnets.clone(),
     }
 }
@@ -368,10 +373,19 @@ fn start_forwarding(
 ) {
     let mut loaded = daemon.loaded.subscribe();
     let (sender, encryption) = tokio::sync::watch::channel(transport.encryption.clone());
+    let mut has_key = daemon.mesh.has_key();
     tasks.spawn(async move {
-        while loaded.changed().await.is_ok() {
-            let current = encryption_settings(&loaded.borrow_and_update().settings);
+        loop {
+            // The mesh holds its lock while it sends, so this must not keep the value borrowed.
+            let is_keyed = *has_key.borrow_and_update();
+            let current = encryption_settings(&loaded.borrow_and_update().settings, is_keyed);
             sender.send_replace(current);
+
+            tokio::select! {
+                Ok(()) = loaded.changed() => {}
+                Ok(()) = has_key.changed() => {}
+                else => return,
+            }
         }
     });
 

@@ -28,9 +28,7 @@ use weave_tunnel::TunnelStatus;
 
 use super::cache::StatusCache;
 use super::render::Section;
-use super::report::{
-    MissingFeature, Namesake, NetworkReport, Report, ScopeReport, SegmentReport, no_password,
-};
+use super::report::{MissingFeature, Namesake, NetworkReport, Report, ScopeReport, SegmentReport};
 use super::source::ReportSource;
 use super::{all_warnings, egress, own_warnings, transports, vip_conflicts};
 use crate::subsystems::Subsystems;
@@ -442,7 +440,9 @@ impl Collector {
     /// Warns if all traffic must be encrypted but none can be. The datapath would notice only when
     /// the first container needs the tunnel.
     fn tap_warning(&self) -> Option<Warning> {
-        self.daemon.loaded.borrow().settings.password.as_ref()?;
+        if !*self.daemon.mesh.has_key().borrow() {
+            return None;
+        }
         let error = tap::check_support().err()?;
 
         let message = format!("the datapath is unavailable: {error}");
@@ -526,13 +526,6 @@ impl Collector {
         let mut warnings = self.daemon.warnings.all();
         warnings.extend(self.daemon.store.warnings());
         warnings.extend(self.daemon.mesh.incompatible_hosts(can_read_records));
-
-        // A swarm authenticates its nodes, so it needs no password.
-        let is_standalone = *self.daemon.scope.subscribe().borrow() == Some(Scope::Local);
-        let settings = self.daemon.loaded.borrow().settings.clone();
-        if settings.password.is_none() && is_standalone {
-            warnings.push(no_password(settings.port.control()).local());
-        }
 
         warnings.extend(self.daemon.scope.warning());
         warnings.extend_from_slice(&network.warnings);

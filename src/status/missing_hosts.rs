@@ -164,6 +164,15 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         return Some(Warning::new(Code::HOST_REFUSED, message, remedy).outage());
     }
 
+    // These reasons include their remedy.
+    if let Some(DialOutcome::Waiting | DialOutcome::Stranger(_)) = outcome {
+        return Some(Warning::new(
+            Code::HOST_ISOLATED,
+            message,
+            "the daemon keeps retrying",
+        ));
+    }
+
     let remedy = "check this host's network and `weave status hosts`, or run `weave connect \
                   --replace` if all others have left; the daemon keeps retrying";
     Some(Warning::new(Code::HOST_ISOLATED, message, remedy))

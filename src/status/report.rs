@@ -9,7 +9,7 @@ use weave_attach::AttachmentReport;
 use weave_catalog::CatalogStatus;
 use weave_common::nicknames::Nicknames;
 use weave_common::types::{NetworkId, PeerId, SegmentId, Vni};
-use weave_common::warnings::{Code, Warning};
+use weave_common::warnings::Warning;
 use weave_config::{EffectiveSetting, Rejected, Scope};
 use weave_dns::DnsStatus;
 use weave_gateway::PortStatus;
@@ -156,17 +156,6 @@ pub(crate) struct MissingFeature {
     pub(crate) detail: String,
 }
 
-/// Returns the warning for a mesh that has neither a password nor swarm membership to authenticate
-/// peers.
-pub(crate) fn no_password(port: u16) -> Warning {
-    let message = format!(
-        "no password is set: any host that can reach TCP port {port} can join the mesh, and \
-         container traffic between hosts is not encrypted"
-    );
-    let remedy = "set the same WEAVE_PASSWORD on all hosts";
-    Warning::new(Code::NO_PASSWORD, message, remedy)
-}
-
 impl SegmentReport {
     /// Returns the name of the segment's first Docker network, or its ID if there is none.
     pub(crate) fn name(&self) -> String {
@@ -232,6 +221,7 @@ pub(crate) mod examples {
     use weave_common::paths::Paths;
     use weave_common::swarm::TaskState;
     use weave_common::types::Mac;
+    use weave_common::warnings::Code;
     use weave_config::{ProxyAddress, Settings};
     use weave_dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
     use weave_health::{
@@ -681,6 +671,8 @@ pub(crate) mod examples {
             nickname: "node1".into(),
             listening: Ok("0.0.0.0:6783".parse().unwrap()),
             password: true,
+            generated: false,
+            waiting: Vec::new(),
             swarm: false,
             targets: vec![TargetStatus {
                 target: "node2".into(),

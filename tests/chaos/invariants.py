@@ -523,7 +523,7 @@ def no_warnings(context):
         # After a flush of the firewall, Docker cannot create bridge networks until it restarts
         # (tests/findings/flush_breaks_new_bridge_networks.sh).
         # Its error has two lines, and the remedy follows the second.
-        expected = ["no password is set", "No chain/target/match by that name"]
+        expected = ["No chain/target/match by that name"]
         expected.append("(exit status 1)); restart Docker")
         # The hosts keep their first password in their settings.
         expected.append("configured with a replaced password")

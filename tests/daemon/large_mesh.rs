@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use weave_mesh::password::PasswordKey;
 use weave_mesh::{Mesh, MeshConfig};
 
 use crate::process::Daemon;
@@ -15,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[ignore = "needs root"]
 fn commands_succeed_in_a_mesh_of_a_hundred_peers() {
     let args = ["--port", "7783", "--conn-limit", "0"];
-    let daemon = Daemon::start(&args, &[]);
+    let password = PasswordKey([1; 32]).token();
+    let daemon = Daemon::start(&args, &[("WEAVE_PASSWORD", password.reveal())]);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -30,6 +32,7 @@ fn commands_succeed_in_a_mesh_of_a_hundred_peers() {
                 port: 7784,
                 discovery: false,
                 targets: vec![("test".to_owned(), vec!["127.0.0.1:7783".parse().unwrap()])],
+                password: Some(password.clone()),
                 ..MeshConfig::default()
             };
             peers.push(Mesh::start(config, None));

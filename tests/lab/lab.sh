@@ -407,6 +407,8 @@ plugin_on() { # VERB ARGS... N
       ;;
     install)
       plugin_on create "$number"
+      # Like `weave launch`, this takes the trusted subnets from the environment.
+      [[ -z ${WEAVE_TRUSTED_SUBNETS:-} ]] || args=("WEAVE_TRUSTED_SUBNETS=$WEAVE_TRUSTED_SUBNETS" "${args[@]}")
       [[ ${#args[@]} == 0 ]] || on "$number" docker plugin set "$PLUGIN" "${args[@]}"
       on "$number" docker plugin enable "$PLUGIN" >/dev/null
       ;;

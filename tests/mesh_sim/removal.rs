@@ -7,7 +7,7 @@ const ORIGIN: PasswordKey = PasswordKey([1; 32]);
 
 impl Sim {
     /// Starts a node whose settings have this password, and which targets `targets`.
-    fn launch(&mut self, key: PasswordKey, targets: &[usize]) -> usize {
+    pub(super) fn launch(&mut self, key: PasswordKey, targets: &[usize]) -> usize {
         let index = self.add(&signed(), None);
         self.set_passwords(index, Passwords::new(key));
         self.publish(index, 1, Some(1));
@@ -22,7 +22,7 @@ impl Sim {
     }
 
     /// Runs `weave remove` on a node, and keeps all other members that it lists.
-    fn remove(&mut self, index: usize, victims: &[usize]) {
+    pub(super) fn remove(&mut self, index: usize, victims: &[usize]) {
         let keep = self.listed_by(index);
         self.rotate(index, &keep, victims);
     }
@@ -41,25 +41,25 @@ impl Sim {
             .iter()
             .map(|victim| self.nodes[*victim].id)
             .collect();
-        let key = PasswordKey(self.rng.random());
+        let key = self.key(index).successor(self.rng.random());
         let state = &mut self.nodes[index].state;
         state.rotate(key, keep, &remove, self.now).unwrap();
         self.drain(index);
     }
 
     /// Restarts a node without its cache, as after a reboot.
-    fn reboot(&mut self, index: usize) {
+    pub(super) fn reboot(&mut self, index: usize) {
         self.nodes[index].cached.clear();
         self.restart(index, &signed(), false);
     }
 
-    fn key(&self, index: usize) -> PasswordKey {
+    pub(super) fn key(&self, index: usize) -> PasswordKey {
         self.nodes[index].passwords.current().unwrap().clone()
     }
 
     /// Returns whether `observer` has a session with `other`, reaches it, or shows its records to
     /// the subscribers, any of which would let its traffic pass.
-    fn lets_in(&self, observer: usize, other: usize) -> bool {
+    pub(super) fn lets_in(&self, observer: usize, other: usize) -> bool {
         let node = &self.nodes[observer];
         let id = self.nodes[other].id;
         let connections = node.state.status(self.now).connections;
@@ -70,7 +70,7 @@ impl Sim {
     }
 
     /// Returns whether the `members` have the same key, let each other in, and nobody else.
-    fn is_mesh_of(&self, members: &[usize]) -> bool {
+    pub(super) fn is_mesh_of(&self, members: &[usize]) -> bool {
         members.iter().all(|&member| {
             let node = &self.nodes[member];
             let is_right = |other: usize| {
@@ -86,7 +86,7 @@ impl Sim {
         })
     }
 
-    fn expect_mesh_of(&mut self, members: &[usize], seconds: u64) {
+    pub(super) fn expect_mesh_of(&mut self, members: &[usize], seconds: u64) {
         let limit = Duration::from_secs(seconds);
         let what = format!("forming a mesh of {members:?}");
         self.run_until(&what, limit, |sim| sim.is_mesh_of(members));

@@ -8,6 +8,7 @@ use hickory_proto::rr::{Name, RecordType};
 use weave_common::paths::Paths;
 use weave_common::store::Store;
 use weave_dns::{Dns, DnsConfig, LocalChanges, NameRequest};
+use weave_mesh::password::PasswordKey;
 use weave_mesh::{Mesh, MeshConfig};
 use weave_resolver::Resolver;
 
@@ -35,6 +36,7 @@ impl Peer {
                     .map(|target| target.to_string().parse().unwrap())
                     .collect(),
             )],
+            password: Some(PasswordKey([1; 32]).token()),
             ..MeshConfig::default()
         };
         let mesh = Mesh::start(config, None);

@@ -5,8 +5,8 @@
 //!
 //! An invalid value does not stop the daemon: it is recorded as [`Rejected`], and the setting falls
 //! back to a lower-precedence source or its default. The password fails closed: if one is
-//! configured but unavailable, a random password is used, so that the mesh never runs
-//! unauthenticated by accident.
+//! configured but unavailable, a random password is used, so that the host neither pairs
+//! nor falls back to its swarm by accident.
 //!
 //! Commands are stricter than the plugin: [`SettingArgs`] rejects invalid input before anything
 //! changes.

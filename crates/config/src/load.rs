@@ -100,7 +100,7 @@ impl Settings {
         settings.sources = layer::sources(&figment);
         settings.password_file = given.password_file;
 
-        // Fail closed: running without the intended password would let anybody join the mesh.
+        // Fail closed: running without the intended password would let this host pair.
         settings.password_state = loader.password_state(&settings);
         if settings.password_state == PasswordState::Lost {
             settings.password = Some(password::random());

@@ -72,7 +72,9 @@ impl RawSettings {
         };
 
         if setting.guards_mesh() {
-            return Err("without its password, this host would admit anybody");
+            return Err(
+                "a mesh always has a password; to replace it, run `weave password --change`",
+            );
         }
         if setting.key == "no_dns" {
             return Ok("WEAVE_DNS");

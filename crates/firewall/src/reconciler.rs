@@ -148,15 +148,14 @@ impl Firewall {
 fn custom_bridges_warning() -> Warning {
     let message = "containers on bridges with custom names can reach the mesh's ports: the kernel \
                    cannot filter by bridge port";
-    let remedy = "enable NF_TABLES_BRIDGE in the kernel, and restart the daemon; until then, a \
-                  password keeps them out of the mesh";
+    let remedy = "enable NF_TABLES_BRIDGE in the kernel, and restart the daemon";
     Warning::new(Code::FIREWALL_FAILED, message, remedy)
 }
 
 fn open_ports_warning(error: &NftError) -> Warning {
     let message = format!("failed to block containers from the mesh's ports: {error}");
     let remedy = if error.is_unsupported() {
-        "enable NF_TABLES in the kernel; until then, a password keeps them out of the mesh"
+        "enable NF_TABLES in the kernel, and restart the daemon"
     } else {
         REJECTED_REMEDY
     };

@@ -187,7 +187,7 @@ mod tests {
         };
         let one = [Warning::new(Code::CONTAINER_CUT_OFF, "a", "restart a").outage()];
         let both = [Warning::new(Code::CONTAINER_CUT_OFF, "a, b", "restart a b").outage()];
-        let local = [Warning::new(Code::NO_PASSWORD, "no password", "set one").local()];
+        let local = [Warning::new(Code::PASSWORD_OUTDATED, "outdated", "replace it").local()];
 
         assert_eq!(
             [round(&local), round(&local), round(&one)],

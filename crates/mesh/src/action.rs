@@ -12,6 +12,7 @@ use super::dial::KnownPeer;
 use super::gossip::message::Message;
 use super::lapsed::Lapse;
 use super::password::Keyring;
+use super::password::pairing::Pairing;
 use super::session::ConnId;
 use super::session::membership::Membership;
 
@@ -43,6 +44,9 @@ pub enum Action {
     Membership(Membership),
     /// Use this keyring for future handshakes, store it, and then call `handle_keyring_stored`.
     Keyring(Arc<Keyring>),
+    /// Store this state, and use the [current](crate::state::MeshState::passwords) passwords for
+    /// future handshakes.
+    Pairing(Pairing),
     /// Deliver an event to the subscribers.
     Event(MeshEvent),
     /// Write the known peers, the start counter and the lapsed peers to disk.

@@ -33,6 +33,7 @@ pub struct MeshConfig {
     /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
     pub port: u16,
     /// The shared password with which peers authenticate each other, unless it has been rotated.
+    /// Without one, a standalone host [pairs](crate::password::pairing).
     pub password: Option<Secret>,
     /// This host's swarm credentials, which authenticate peers if no password is set.
     pub swarm: Swarm,

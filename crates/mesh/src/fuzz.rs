@@ -8,6 +8,7 @@ use crate::gossip::message::Message;
 use crate::gossip::records::{LinkInfo, PeerInfo};
 use crate::lapsed;
 use crate::password::Passwords;
+use crate::password::pairing::PairingInfo;
 use crate::password::roster::RotationInfo;
 use crate::session::credentials::Credentials;
 use crate::session::framing::split;
@@ -61,6 +62,7 @@ pub fn message(bytes: &[u8]) {
     let _ = PeerInfo::decode(bytes);
     let _ = LinkInfo::decode(bytes);
     let _ = RotationInfo::decode(bytes);
+    let _ = PairingInfo::decode(bytes);
     let _ = lapsed::decode(bytes);
 
     // The key exchange is slow, so most inputs go without it.

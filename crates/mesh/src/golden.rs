@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hkdf::Hkdf;
 use rustls_pki_types::UnixTime;
+use sha2::Sha256;
 use snow::{HandshakeState, TransportState};
+use spake2::{Ed25519Group, Spake2};
 use tokio::time::timeout;
 use weave_common::golden::{LATER_FIELDS, assert_bytes, assert_format};
 use weave_common::types::{PeerId, Secret};
@@ -15,6 +18,7 @@ use weave_common::types::{PeerId, Secret};
 use super::gossip::message::{Delta, Digest, Goodbye, Message, Position, Routed, Unreachable};
 use super::gossip::records::{LinkInfo, PeerInfo};
 use super::gossip::replica::Replica;
+use super::password::pairing::{Invitations, Offer, PairingInfo};
 use super::password::roster::RotationInfo;
 use super::password::{Keyring, PasswordKey, Passwords, RemovedHost};
 use super::session::credentials::Credentials;
@@ -23,12 +27,15 @@ use super::session::handshake::{Handshake, Role};
 use super::session::identity::Identity;
 use super::signature::{Signer, x25519_key};
 use super::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, codec, lapsed};
-use crate::{Presence, Records};
+use crate::{Presence, Records, Refusal, WaitingHost};
 
 const SEED: [u8; 32] = [7; 32];
 const ONE: PeerId = PeerId::from_bytes([1; 16]);
 const TWO: PeerId = PeerId::from_bytes([2; 16]);
 const NOISE: &str = "Noise_XX_25519_ChaChaPoly_SHA256";
+
+/// The private key of [`Initiator`].
+const STATIC_KEY: [u8; 32] = [9; 32];
 
 /// A kind that no version defines.
 const UNKNOWN: Kind = Kind(250);
@@ -245,7 +252,7 @@ impl Initiator {
 
     fn noise(&mut self, prologue: &[u8]) -> HandshakeState {
         let builder = snow::Builder::new(NOISE.parse().unwrap());
-        let builder = builder.local_private_key(&[9; 32]).unwrap();
+        let builder = builder.local_private_key(&STATIC_KEY).unwrap();
         let builder = builder.prologue(prologue).unwrap();
         let mut noise = builder.build_initiator().unwrap();
         self.send(|frame| noise.write_message(&[], frame));
@@ -253,6 +260,53 @@ impl Initiator {
         self.send(|frame| noise.write_message(&[], frame));
         noise
     }
+
+    /// Connects as a later version, up to the end of the Noise handshake.
+    fn connect(credentials: Credentials) -> (Self, HandshakeState) {
+        let mut peer = Self {
+            responder: Handshake::new(Role::Responder, Arc::new(credentials), UnixTime::now()),
+            received: Vec::new(),
+        };
+        let preamble = b"\xd7wnr\x03\x09";
+        peer.send_raw(preamble);
+        let reply = std::mem::take(&mut peer.received);
+        assert_bytes("handshake/preamble", &reply);
+
+        let noise = peer.noise(&[preamble.as_slice(), &reply].concat());
+        (peer, noise)
+    }
+
+    /// Exchanges `Hello` and `Confirm` for `key`, and returns the channel.
+    fn authenticate(&mut self, noise: HandshakeState, key: &PasswordKey) -> TransportState {
+        let binding = noise.get_handshake_hash().to_vec();
+        let (exchange, element) = Spake2::<Ed25519Group>::start_a(
+            &spake2::Password::new(key.0),
+            &spake2::Identity::new(&static_public_key()),
+            &spake2::Identity::new(noise.get_remote_static().unwrap()),
+        );
+        let mut channel = noise.into_transport_mode().unwrap();
+
+        let theirs = decrypt(&mut channel, &self.receive());
+        let hello = [b"\x01\x02\x21", &element[..], b"\x21", &element, b"\x00"].concat();
+        self.send_extended(&mut channel, &hello);
+        decrypt(&mut channel, &self.receive());
+
+        let shared = exchange.finish(&theirs[3..36]).unwrap();
+        let mut tag = [0; 32];
+        Hkdf::<Sha256>::new(Some(&binding), &shared)
+            .expand(b"weave mesh confirmation of the initiator", &mut tag)
+            .unwrap();
+        self.send_extended(&mut channel, &[b"\x02\x01", &tag[..]].concat());
+        channel
+    }
+
+    fn send_extended(&mut self, channel: &mut TransportState, message: &[u8]) {
+        self.send(|frame| channel.write_message(&[message, LATER_FIELDS].concat(), frame));
+    }
+}
+
+fn static_public_key() -> [u8; 32] {
+    x25519_dalek::PublicKey::from(&x25519_dalek::StaticSecret::from(STATIC_KEY)).to_bytes()
 }
 
 fn decrypt(channel: &mut TransportState, frame: &[u8]) -> Vec<u8> {
@@ -262,27 +316,76 @@ fn decrypt(channel: &mut TransportState, frame: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_later_version_completes_the_handshake() {
-    let mut credentials =
-        Credentials::new(Identity::generate(), Passwords::default(), "host2", 6783);
-    credentials.details.instance = 300;
-    let mut peer = Initiator {
-        responder: Handshake::new(Role::Responder, Arc::new(credentials), UnixTime::now()),
-        received: Vec::new(),
-    };
-    let preamble = b"\xd7wnr\x03\x09";
-    peer.send_raw(preamble);
-    let reply = std::mem::take(&mut peer.received);
-    assert_bytes("handshake/preamble", &reply);
-    let noise = peer.noise(&[preamble.as_slice(), &reply].concat());
+fn a_hello_without_credentials() {
+    let credentials = Credentials::new(Identity::generate(), Passwords::default(), "host2", 6783);
+    let (mut peer, noise) = Initiator::connect(credentials);
     let mut channel = noise.into_transport_mode().unwrap();
-    for (name, message) in [
-        ("handshake/hello", b"\x01\x00\x00".as_slice()),
-        ("handshake/details", b"\x03\x05host1\x01\xff\x34"),
-    ] {
-        assert_bytes(name, decrypt(&mut channel, &peer.receive()));
-        peer.send(|frame| channel.write_message(&[message, LATER_FIELDS].concat(), frame));
-    }
+    assert_bytes("handshake/hello", decrypt(&mut channel, &peer.receive()));
+}
+
+#[test]
+fn a_later_version_pairs() {
+    let key = PasswordKey::generate([4; 32], 1_800_000_000);
+    assert_bytes("key/generated", key.0);
+    assert_bytes("key/generated-successor", key.successor([5; 32]).0);
+
+    let passwords = Passwords::new(key.clone());
+    let mut credentials = Credentials::new(Identity::generate(), passwords, "host2", 6783);
+    let offer = Offer {
+        key,
+        is_shared: true,
+    };
+    credentials.invitations = Some(Invitations {
+        peers: [PeerId::of_public_key(&static_public_key())].into(),
+        offer: offer.clone(),
+    });
+    let (mut peer, noise) = Initiator::connect(credentials);
+    let mut channel = peer.authenticate(noise, &PasswordKey([3; 32]));
+
+    assert_bytes("handshake/greeting", decrypt(&mut channel, &peer.receive()));
+    peer.send_extended(&mut channel, b"\x04\x01\x00\x05host1");
+    let message = decrypt(&mut channel, &peer.receive());
+    assert_bytes("handshake/offer", &message);
+
+    let mut frame = [0; 4096];
+    let extended = [&message, LATER_FIELDS].concat();
+    let length = channel.write_message(&extended, &mut frame).unwrap();
+    let prefix = u16::try_from(length).unwrap().to_be_bytes();
+    let bytes = [&prefix, &frame[..length]].concat();
+    let result = peer.responder.handle_bytes(&bytes);
+    assert_eq!(result, Err(Refusal::Paired(offer)));
+}
+
+#[test]
+fn pairing_record() {
+    let info = PairingInfo {
+        invited: [ONE].into(),
+        waiting: vec![WaitingHost {
+            id: TWO,
+            nickname: "host2".to_owned(),
+            address: [192, 0, 2, 2].into(),
+        }],
+    };
+    assert_bytes("record/kind-of-pairing", [Kind::PAIRING.0]);
+    assert_format(
+        "record/pairing",
+        &info,
+        PairingInfo::encode,
+        PairingInfo::decode,
+    );
+}
+
+#[test]
+fn a_later_version_completes_the_handshake() {
+    let key = PasswordKey([3; 32]);
+    let passwords = Passwords::new(key.clone());
+    let mut credentials = Credentials::new(Identity::generate(), passwords, "host2", 6783);
+    credentials.details.instance = 300;
+    let (mut peer, noise) = Initiator::connect(credentials);
+    let mut channel = peer.authenticate(noise, &key);
+
+    assert_bytes("handshake/details", decrypt(&mut channel, &peer.receive()));
+    peer.send_extended(&mut channel, b"\x03\x05host1\x01\xff\x34");
     let session = peer.responder.into_established().unwrap();
     let details = &session.details;
     assert_eq!((details.nickname.as_str(), details.port), ("host1", 6783));
@@ -311,6 +414,7 @@ async fn unknown_kinds_and_fields_are_forwarded() {
             bind: Some(Ipv4Addr::LOCALHOST.into()),
             port: 0,
             discovery: false,
+            password: Some(PasswordKey([3; 32]).token()),
             targets: vec![("test".to_owned(), targets.into_iter().collect())],
             ..MeshConfig::default()
         };

@@ -188,6 +188,20 @@ impl Mesh {
         });
     }
 
+    /// Invites the next host that answers at each of `targets`, even if another did before.
+    pub fn trust_again(&self, targets: &[PeerAddress]) {
+        self.change(|shell| {
+            for target in targets {
+                shell.state.trust_again(&target.to_string(), Instant::now());
+            }
+        });
+    }
+
+    /// Subscribes to whether this host authenticates with a key, as opposed to a swarm certificate.
+    pub fn has_key(&self) -> watch::Receiver<bool> {
+        self.lock().has_key.subscribe()
+    }
+
     /// Sets whether this peer is leaving permanently. If so, the others [forget](Self::forget) it
     /// within seconds of its becoming unreachable. A restart withdraws the announcement.
     pub fn set_leaving(&self, is_leaving: bool) {
@@ -204,7 +218,7 @@ impl Mesh {
         self.change(|shell| shell.state.remove_without_password(peer, Instant::now()));
     }
 
-    /// Replaces the password from the settings, in a mesh that was started with one. That is possible
+    /// Replaces the password from the settings. That is possible
     /// only if the mesh's own password stays the same. Blocks the thread for tens of milliseconds.
     ///
     /// # Errors
@@ -228,6 +242,15 @@ impl Mesh {
     /// Fails if the mesh has no password.
     pub fn password(&self) -> Result<Secret, RotateError> {
         Ok(self.lock().state.current_key()?.token())
+    }
+
+    /// Returns a random key for [`rotate`](Self::rotate), with which a paired mesh keeps pairing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the mesh has no password.
+    pub fn random_key(&self) -> Result<PasswordKey, RotateError> {
+        Ok(self.lock().state.current_key()?.successor(rand::random()))
     }
 
     /// Returns the peers that [`rotate`](Self::rotate) can keep or remove, including this one.

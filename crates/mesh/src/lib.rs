@@ -47,6 +47,7 @@ mod standing;
 pub mod state;
 mod status;
 mod trust;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -66,6 +67,7 @@ pub use self::events::MeshEvents;
 pub use self::handle::Mesh;
 pub use self::index::{Found, Index};
 pub use self::password::RemovedHost;
+pub use self::password::pairing::WaitingHost;
 pub use self::peers::FAILURE_TIMEOUT;
 pub use self::persistence::check_state;
 pub use self::records::{Change, Records};
@@ -139,6 +141,8 @@ impl Kind {
     pub const WARNINGS: Self = Self(24);
     /// The peer's networks that have a catalog, and the containers that it lists in them.
     pub const CATALOG: Self = Self(25);
+    /// The hosts that the peer has invited, and those that are waiting at it to be admitted.
+    pub(crate) const PAIRING: Self = Self(26);
     /// The claims of swarm services to fixed addresses. Published by managers.
     pub const FIXED: Self = Self(30);
 
@@ -153,6 +157,7 @@ impl Kind {
                 | Self::ROTATION
                 | Self::LAPSED
                 | Self::LEAVING
+                | Self::PAIRING
         )
     }
 
@@ -463,8 +468,14 @@ pub struct MeshStatus {
         schemars(with = "weave_common::json::listening::Fields")
     )]
     pub listening: Result<SocketAddr, String>,
-    /// Whether sessions are authenticated with a password.
+    /// Whether sessions are authenticated with a password or a generated key.
     pub password: bool,
+    /// Whether the hosts have generated that key, and admit others by pairing.
+    #[serde(default)]
+    pub generated: bool,
+    /// Up to 32 hosts that are waiting to be admitted with `weave connect`.
+    #[serde(default)]
+    pub waiting: Vec<WaitingHost>,
     /// Whether only nodes of this host's swarm may join. Never set together with `password`.
     pub swarm: bool,
     /// The state of the password, if it has been replaced at runtime.
@@ -520,6 +531,10 @@ pub enum DialOutcome {
     PasswordReplaced(String),
     /// The hosts have different passwords, only one of them has a password, or this host was removed.
     PasswordRejected(String),
+    /// The mesh at this address has not admitted this host yet.
+    Waiting,
+    /// The host at this address is not a member, and cannot pair with this one.
+    Stranger(String),
     /// The TCP connection succeeded, but the session failed for another reason.
     Rejected(String),
     /// The TCP connection failed.

@@ -9,7 +9,7 @@
 //! publish it as a record, and every host remembers it until all certificates of that node must
 //! have expired.
 //!
-//! With a password, the [`Roster`] decides.
+//! With a password or a generated key, the [`Roster`] decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str;
@@ -349,10 +349,8 @@ impl Members {
         proof: Option<&Proof>,
         now: Instant,
     ) -> Result<(), Refusal> {
-        match self.membership.identify(peer, proof, self.time(now))? {
-            Some(member) => self.register(peer, member),
-            None => Ok(()),
-        }
+        let member = self.membership.identify(peer, proof, self.time(now))?;
+        self.register(peer, member)
     }
 
     /// Compares all known nodes with the swarm's node list, and returns those that were removed.

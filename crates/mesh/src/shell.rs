@@ -25,6 +25,7 @@ use super::config::{MeshConfig, MeshStateConfig};
 use super::dial::KnownPeer;
 use super::events::Subscriber;
 use super::lapsed::Lapse;
+use super::password::pairing::Pairing;
 use super::password::{
     Keyring, PasswordKey, PasswordKeys, Passwords, RotationId, SetPasswordError,
 };
@@ -71,6 +72,10 @@ pub(super) struct Shell {
     pub(super) persistent: watch::Sender<PersistentState>,
     /// The latest rotation of the password that is on disk.
     pub(super) stored_rotation: watch::Sender<Option<RotationId>>,
+    /// The keys of the password in the settings.
+    configured_keys: Option<PasswordKeys>,
+    /// Whether this host authenticates with a key, as opposed to a swarm certificate.
+    pub(super) has_key: watch::Sender<bool>,
     /// The credentials with which peers can join. They are stored together with the lapsed peers.
     accepted: BTreeSet<Credential>,
     /// The unresolved targets, watched by the resolver task.
@@ -112,8 +117,11 @@ impl Shell {
         let port = listening.as_ref().map_or(config.port, SocketAddr::port);
         let state_config = state_config(&config, &identity, &persistent, port);
         let rng = ChaCha8Rng::from_seed(rand::random());
-        let key = derive_key(&config, &warnings);
-        let passwords = select_passwords(key, persistent.trust.as_mut());
+        let configured_keys = derive_key(&config, &warnings);
+        let trust = persistent.trust.as_mut();
+        let pairing = trust.map(|trust| trust.ensure_pairing(&persistent.peers).clone());
+        let trust = persistent.trust.as_mut();
+        let passwords = select_passwords(configured_keys.clone(), &config.swarm, trust);
         let credentials = Credentials::new(identity, passwords.clone(), &config.nickname, port);
         let trust = persistent.trust.as_ref();
         let accepted = trust
@@ -125,6 +133,8 @@ impl Shell {
             credentials: Arc::new(credentials),
             persistent: watch::Sender::new(persistent),
             stored_rotation: watch::Sender::new(passwords.rotation()),
+            configured_keys,
+            has_key: watch::Sender::new(passwords.current().is_some()),
             accepted,
             configured: watch::Sender::new(config.targets.iter().cloned().collect()),
             choices: watch::Sender::default(),
@@ -145,6 +155,9 @@ impl Shell {
 
         // This must precede the first handshake, or the host would admit peers that it must not.
         shell.state.handle_passwords(passwords, Instant::now());
+        if let Some(pairing) = pairing {
+            shell.state.handle_pairing(pairing);
+        }
         shell.renew_membership();
 
         let stored = shell.persistent.borrow().chosen.clone();
@@ -198,6 +211,7 @@ impl Shell {
             Action::Close { conn, reason } => self.close(conn, &reason),
             Action::Membership(membership) => self.set_membership(membership),
             Action::Keyring(keyring) => self.set_keyring(keyring),
+            Action::Pairing(pairing) => self.set_pairing(pairing),
             Action::Event(event) => self.deliver(&event),
             Action::Persist {
                 peers,
@@ -247,7 +261,7 @@ impl Shell {
     /// Returns whether the current password would stay the same with `key` in the settings.
     pub(super) fn knows_password(&self, key: PasswordKeys) -> bool {
         let mut trust = self.persistent.borrow().trust.clone();
-        let after = select_passwords(Some(key), trust.as_mut());
+        let after = select_passwords(Some(key), &self.config.swarm, trust.as_mut());
         let before = &self.credentials.passwords;
         after.rotation() == before.rotation() && after.current() == before.current()
     }
@@ -258,14 +272,37 @@ impl Shell {
             return Err(SetPasswordError::OtherMesh);
         }
 
+        self.configured_keys = Some(key);
+        let passwords = self.reselect_passwords();
+        self.state.handle_reconfigured(passwords, Instant::now());
+        Ok(())
+    }
+
+    /// Selects the passwords for future handshakes after a change of the settings or the swarm.
+    fn reselect_passwords(&mut self) -> Passwords {
         let mut trust = self.persistent.borrow().trust.clone();
-        let passwords = select_passwords(Some(key), trust.as_mut());
+        let configured = self.configured_keys.clone();
+        let passwords = select_passwords(configured, &self.config.swarm, trust.as_mut());
+
         self.persistent
             .send_modify(|persistent| persistent.trust = trust);
-        self.state
-            .handle_reconfigured(passwords.clone(), Instant::now());
-        Arc::make_mut(&mut self.credentials).passwords = passwords;
-        Ok(())
+        self.has_key.send_replace(passwords.current().is_some());
+        Arc::make_mut(&mut self.credentials).passwords = passwords.clone();
+        passwords
+    }
+
+    /// Persists `pairing`, and uses the key that it may have brought for future handshakes.
+    fn set_pairing(&mut self, pairing: Pairing) {
+        let stored = self.state.passwords().stored.clone();
+        Arc::make_mut(&mut self.credentials).passwords.stored = stored;
+        self.accepted = self.accepted_credentials(&self.credentials.membership);
+
+        self.persistent.send_modify(|persistent| {
+            if let Some(trust) = &mut persistent.trust {
+                trust.pairing = Some(pairing);
+                trust.accepted = self.accepted.clone();
+            }
+        });
     }
 
     /// Uses `keyring` for future handshakes and persists it.
@@ -332,7 +369,6 @@ impl Shell {
     pub(super) fn status(&self) -> MeshStatus {
         let mut status = self.state.status(Instant::now());
         status.listening = self.listening.clone().map_err(|error| error.message);
-        status.password = self.config.password.is_some();
         status.counters = *self.counters.lock();
 
         if let Err(error) = &self.listening {
@@ -400,6 +436,9 @@ impl Shell {
         let mut credentials = Arc::clone(&self.credentials);
         if let Some(known) = self.state.closed_membership() {
             Arc::make_mut(&mut credentials).closed_membership = Some(known);
+        }
+        if let Some(invitations) = self.state.invitations() {
+            Arc::make_mut(&mut credentials).invitations = Some(invitations);
         }
 
         // The connection outlives whatever caused it, so its span has no parent.
@@ -469,10 +508,12 @@ impl Shell {
         // Report inbound authentication failures such as a wrong password, but not port scans.
         if !was_inbound || refusal.is_auth_failure() {
             tracing::debug!(%refusal, "failed to establish session");
-            self.state.handle_dial_failed(conn, remote, refusal, now);
         }
-        if let Some(peer) = failure.peer {
-            self.state.handle_refusal(peer, refusal, now);
+        match failure.peer {
+            Some(peer) => self
+                .state
+                .handle_handshake_failed(conn, remote, peer, refusal, now),
+            None => self.state.handle_dial_failed(conn, remote, refusal, now),
         }
     }
 
@@ -540,7 +581,15 @@ impl Shell {
 
     /// Updates this host's swarm credentials.
     pub(super) fn set_swarm(&mut self, swarm: Swarm) {
+        let was_standalone = self.config.swarm == Swarm::None;
         self.config.swarm = swarm;
+
+        if was_standalone != (self.config.swarm == Swarm::None) {
+            let passwords = self.reselect_passwords();
+            if passwords != *self.state.passwords() {
+                self.state.handle_passwords(passwords, Instant::now());
+            }
+        }
         self.renew_membership();
     }
 
@@ -585,14 +634,25 @@ impl Shell {
 
     /// Returns the credentials with which peers can join while this host has `membership`.
     fn accepted_credentials(&self, membership: &Membership) -> BTreeSet<Credential> {
-        let mut accepted = BTreeSet::new();
         if let Some(key) = self.credentials.passwords.current() {
-            accepted.insert(Credential::Password(key.fingerprint()));
+            return [Credential::Password(key.fingerprint())].into();
+        }
+
+        // A swarm does not retire a generated key, whose holders may be about to join it too.
+        let mut accepted = BTreeSet::new();
+        let persistent = self.persistent.borrow();
+        let pairing = persistent.trust.iter().flat_map(|trust| &trust.pairing);
+        for key in pairing.map(Pairing::key).filter(|key| key.is_generated()) {
+            accepted.extend(
+                self.accepted
+                    .get(&Credential::Password(key.fingerprint()))
+                    .cloned(),
+            );
         }
 
         // A host that cannot prove its membership for the moment is still in its last swarm.
         let swarm = &membership.removed.swarm;
-        if accepted.is_empty() && membership.is_in_swarm() && !swarm.is_empty() {
+        if !swarm.is_empty() {
             accepted.insert(Credential::Swarm(swarm.clone()));
         }
         accepted
@@ -734,11 +794,22 @@ fn state_config(
 
 /// Returns the passwords to use, given the key from the settings and the stored `trust`, if that
 /// is readable.
-fn select_passwords(configured: Option<PasswordKeys>, trust: Option<&mut Trust>) -> Passwords {
-    match (configured, trust) {
-        (None, _) => Passwords::default(),
-        (Some(configured), Some(trust)) => trust.select_passwords(configured),
-        (Some(_), None) => Passwords::new(PasswordKey::random()),
+///
+/// In a swarm, the certificates take the place of a generated key. That includes one in the
+/// settings, or the hosts that have joined with it would be cut off from those that have paired.
+fn select_passwords(
+    configured: Option<PasswordKeys>,
+    swarm: &Swarm,
+    trust: Option<&mut Trust>,
+) -> Passwords {
+    let is_chosen = |keys: &PasswordKeys| !keys.normalised.is_generated();
+    if *swarm != Swarm::None && !configured.as_ref().is_some_and(is_chosen) {
+        return Passwords::default();
+    }
+
+    match trust {
+        Some(trust) => trust.select_passwords(configured),
+        None => Passwords::new(PasswordKey::random()),
     }
 }
 
@@ -755,7 +826,7 @@ fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKeys> 
                 "password",
                 Warning::new(Code::MESH_UNAVAILABLE, what, remedy),
             );
-            // Leaving the key out would turn authentication off.
+            // Leaving the key out would let this host pair.
             Some(PasswordKey::random().into())
         }
     }
@@ -792,6 +863,7 @@ mod tests {
         MeshConfig {
             bind: Some(Ipv4Addr::LOCALHOST.into()),
             port: 0,
+            password: Some(PasswordKey([1; 32]).token()),
             targets: vec![(
                 "settings".to_owned(),
                 target.map(peer).into_iter().collect(),
@@ -803,7 +875,7 @@ mod tests {
     /// Establishes a session as a peer that never reads or writes afterwards.
     async fn idle_session(address: SocketAddr) -> (TcpStream, PeerId) {
         loop {
-            let credentials = credentials(None);
+            let credentials = credentials(Some(1));
             let id = credentials.identity.id();
             // On a busy machine the handshake may time out, so retry.
             if let Some(stream) = run_handshake(address, credentials).await {

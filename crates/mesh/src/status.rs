@@ -16,6 +16,7 @@ use super::gossip::replica::Replica;
 use super::gossip::topology::Topology;
 use super::lapsed::Lapsed;
 use super::members::Members;
+use super::password::PasswordKey;
 use super::peers::Peers;
 use super::problems::Problems;
 use super::session::ConnId;
@@ -23,7 +24,7 @@ use super::session::table::{Link, Sessions};
 use super::standing::Standing;
 use super::{
     ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, Refusal,
-    RotationStatus,
+    RotationStatus, WaitingHost,
 };
 
 /// A read-only view of the parts of the state machine that the status covers.
@@ -41,7 +42,8 @@ pub(super) struct StatusView<'a> {
 }
 
 impl StatusView<'_> {
-    pub(super) fn status(&self, now: Instant) -> MeshStatus {
+    pub(super) fn status(&self, waiting: Vec<WaitingHost>, now: Instant) -> MeshStatus {
+        let key = self.members.roster.passwords().current();
         let tombstones = self.replica.tombstones();
         let rotation = self.rotation();
 
@@ -71,6 +73,9 @@ impl StatusView<'_> {
         MeshStatus {
             id: self.config.id,
             nickname: self.config.nickname.clone(),
+            password: key.is_some(),
+            generated: key.is_some_and(PasswordKey::is_generated),
+            waiting,
             swarm: self.members.is_restricted(),
             targets: self.dialer.targets().to_vec(),
             dial_outcomes: self.dialer.outcomes(|peer| self.topology.reaches(peer)),
@@ -85,7 +90,6 @@ impl StatusView<'_> {
             warnings,
             // Only the shell knows these, and overwrites them.
             listening: Err("the listener has not started".to_owned()),
-            password: false,
             counters: MeshCounters::default(),
         }
     }

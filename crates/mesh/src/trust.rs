@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use rustls_pki_types::UnixTime;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use weave_common::types::PeerId;
 
 use super::codec;
+use super::dial::KnownPeer;
 use super::lapsed::Lapse;
+use super::password::pairing::Pairing;
 use super::password::{Fingerprint, Keyring, PasswordKey, PasswordKeys, Passwords};
 
 /// Format version of the stored keyring.
@@ -27,6 +30,8 @@ pub(super) struct Trust {
     /// The credentials with which peers could join.
     pub(super) accepted: BTreeSet<Credential>,
     pub(super) lapsed: BTreeMap<PeerId, Lapse>,
+    /// `None` until the first start, and in the files of versions that had no pairing.
+    pub(super) pairing: Option<Pairing>,
 }
 
 /// Something with which a peer can join the mesh.
@@ -43,12 +48,47 @@ pub(super) enum Credential {
 struct StoredKeyring(Arc<Keyring>);
 
 impl Trust {
-    /// Returns the passwords to use, given the one in the settings.
+    /// Returns the pairing state, and generates a key if this host has none.
+    ///
+    /// If the previous instance asked for no credentials, its `known` peers stay members.
+    pub(super) fn ensure_pairing(&mut self, known: &[KnownPeer]) -> &Pairing {
+        self.pairing.get_or_insert_with(|| {
+            // A peer that was upgraded first has refused this host, so not every lapse counts.
+            let is_member = |peer: &PeerId| {
+                let cause = self.lapsed.get(peer);
+                self.accepted.is_empty()
+                    && !matches!(cause, Some(Lapse::SwarmLeft | Lapse::RemovedHere))
+            };
+            let members = known.iter().map(|peer| peer.id).filter(is_member).collect();
+
+            let created = u32::try_from(UnixTime::now().as_secs()).unwrap_or(u32::MAX);
+            Pairing::new(PasswordKey::generate(rand::random(), created), members)
+        })
+    }
+
+    /// Returns the passwords to use, given the one in the settings, if any.
     ///
     /// The keyring replaces every password that this host or the mesh has had. A password that is
     /// new is the operator's way to move the host to another mesh, so it takes precedence. The
     /// keyring stays stored meanwhile, in case that password is a mistake.
-    pub(super) fn select_passwords(&mut self, keys: PasswordKeys) -> Passwords {
+    pub(super) fn select_passwords(&mut self, keys: Option<PasswordKeys>) -> Passwords {
+        let pairing = self.ensure_pairing(&[]).clone();
+        let stored = Passwords {
+            stored: Some(pairing.key().clone()),
+            keyring: self.keyring_of(pairing.key()).cloned(),
+            ..Passwords::default()
+        };
+        let Some(keys) = keys else {
+            return stored;
+        };
+        if keys.normalised.is_generated() && pairing.has_given_up(&keys.normalised) {
+            let configured = Some(keys.normalised);
+            return Passwords {
+                configured,
+                ..stored
+            };
+        }
+
         // A host stays with the exact bytes if its mesh has been using those.
         let (configured, alias) = match keys.verbatim {
             Some(verbatim) if self.is_in_use(&verbatim) => (verbatim, Some(keys.normalised)),
@@ -60,6 +100,7 @@ impl Trust {
             keyring: self.keyring_of(&configured).cloned(),
             configured: Some(configured),
             alias,
+            stored: None,
         }
     }
 
@@ -125,7 +166,7 @@ mod tests {
             verbatim: Some(verbatim.clone()),
         };
         let offered = |mut trust: Trust| {
-            let passwords = trust.select_passwords(keys.clone());
+            let passwords = trust.select_passwords(Some(keys.clone()));
             passwords.for_handshake(PeerId::from_bytes([1; 16]), None)
         };
 
@@ -142,8 +183,8 @@ mod tests {
     fn only_a_new_password_takes_precedence_over_the_keyring() {
         // The settings had password 1 and then 2, which a rotation has replaced with 3.
         let mut trust = Trust::default();
-        trust.select_passwords(PasswordKey([1; 32]).into());
-        trust.select_passwords(PasswordKey([2; 32]).into());
+        trust.select_passwords(Some(PasswordKey([1; 32]).into()));
+        trust.select_passwords(Some(PasswordKey([2; 32]).into()));
         let (origin, key) = (PasswordKey([2; 32]), PasswordKey([3; 32]));
         let signer = Signer::from_seed(&[1; 32]);
         let keyring = Keyring::new(origin, key, BTreeSet::new(), Vec::new(), &signer);
@@ -151,7 +192,7 @@ mod tests {
 
         for (configured, expected) in [(2, 3), (1, 3), (3, 3), (4, 4), (4, 4), (2, 3)] {
             trust = serde_json::from_str(&serde_json::to_string(&trust).unwrap()).unwrap();
-            let passwords = trust.select_passwords(PasswordKey([configured; 32]).into());
+            let passwords = trust.select_passwords(Some(PasswordKey([configured; 32]).into()));
             assert_eq!(passwords.current(), Some(&PasswordKey([expected; 32])));
         }
     }

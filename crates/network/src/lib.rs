@@ -339,12 +339,6 @@ pub enum NetworkError {
         /// The expected and the actual value.
         source: ParseError,
     },
-    /// Encryption was requested, but peers are not authenticated, so it would protect nothing.
-    #[error(
-        "option encrypted: a local-scope network can only be encrypted if the mesh has a password; \
-         set the same WEAVE_PASSWORD on all hosts, or create the network in a swarm"
-    )]
-    Unprotected,
     /// Another endpoint on the segment already uses the address.
     #[error(
         "address {address} is already used by {holder} on host {host}; {}",

@@ -459,9 +459,9 @@ impl Networks {
         self.with_state(|state| state.handle_path_mtus(widest, paths));
     }
 
-    /// Sets the subnets on which this host allows plaintext.
-    pub fn set_trusted_subnets(&self, trusted: Vec<IpNet>) {
-        self.with_state(|state| state.handle_trusted_subnets(trusted));
+    /// Sets where this host allows plaintext.
+    pub fn set_encryption(&self, encryption: crate::EncryptionSettings) {
+        self.with_state(|state| state.handle_encryption(encryption));
     }
 
     /// Sets the transport that probing has selected for a peer.

@@ -71,7 +71,8 @@ impl fmt::Display for PathFault {
 /// The settings that decide where frames may be sent in plaintext.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptionSettings {
-    /// Whether a password is set, so that traffic to private addresses is encrypted too.
+    /// Whether traffic to private addresses is encrypted too. Only a swarm without a password
+    /// leaves it in plaintext.
     pub encrypt: bool,
     /// The subnets on which this host allows plaintext, provided that the other host does too.
     pub trusted: Vec<IpNet>,

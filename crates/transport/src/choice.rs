@@ -37,7 +37,7 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 /// Whether traffic to a peer may be unencrypted, given the settings of both hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlaintextPermission {
-    /// No password is set and both addresses are private, so encryption is not required.
+    /// Both hosts are nodes of a swarm at private addresses, so encryption is not required.
     Private,
     /// Both hosts trust the subnet between them.
     Trusted,

@@ -182,12 +182,12 @@ impl Shell {
         }
     }
 
-    /// Applies the trusted subnets of `encryption`, if they have changed.
+    /// Applies `encryption`, if it has changed.
     async fn update_trust(&mut self, mut encryption: EncryptionSettings) {
         if encryption == self.selector.config.encryption {
             return;
         }
-        debug!(trusted = ?encryption.trusted, "the trusted subnets have changed");
+        debug!(?encryption, "the encryption settings have changed");
 
         // The filter must be in place before the networks create VXLAN devices.
         let rules = &self.vxlan_rules;
@@ -196,10 +196,9 @@ impl Shell {
             vxlan_senders::restore_filter(&mut encryption, rules, known, &self.warnings).await;
 
         publish_trust(&self.mesh, &encryption.trusted);
-        self.networks
-            .set_trusted_subnets(encryption.trusted.clone());
+        self.networks.set_encryption(encryption.clone());
         self.selector
-            .handle_trusted_subnets(encryption.trusted, senders, Instant::now());
+            .handle_encryption(encryption, senders, Instant::now());
     }
 
     /// Sends the heartbeats that are due, and tells the mesh which peers miss theirs.

@@ -210,6 +210,8 @@ impl Host {
             listening: Err(String::new()),
             swarm: false,
             password: false,
+            generated: false,
+            waiting: Vec::new(),
             targets: Vec::new(),
             connections: Vec::new(),
             peers: vec![
@@ -228,6 +230,11 @@ impl Host {
         let selected = self.chosen.last().unwrap();
         (selected.transport, &selected.reason)
     }
+}
+
+fn trusting(trusted: Vec<ipnet::IpNet>) -> EncryptionSettings {
+    let encrypt = true;
+    EncryptionSettings { encrypt, trusted }
 }
 
 fn direct(to: SocketAddr) -> PathState {
@@ -669,7 +676,7 @@ fn a_subnet_that_becomes_trusted_is_probed_before_vxlan_counts_as_blocked() {
 
     let trusted = subnets("172.16.2.0/24");
     host.selector
-        .handle_trusted_subnets(trusted, BTreeSet::new(), host.now);
+        .handle_encryption(trusting(trusted), BTreeSet::new(), host.now);
     host.run_actions();
     assert!(!host.last().1.contains("blocked"));
     host.find(true, true);
@@ -677,7 +684,7 @@ fn a_subnet_that_becomes_trusted_is_probed_before_vxlan_counts_as_blocked() {
     assert_eq!(host.last().0, Transport::Vxlan);
 
     host.selector
-        .handle_trusted_subnets(Vec::new(), host.allowed.clone(), host.now);
+        .handle_encryption(trusting(Vec::new()), host.allowed.clone(), host.now);
     host.wait(SECOND);
     assert_eq!(host.last().0, Transport::Tunnel);
     assert!(host.allowed.is_empty() && host.probed.is_empty());

@@ -158,7 +158,7 @@ impl Remove {
         Ok(remove)
     }
 
-    /// Drops dead hosts from a mesh that has no password, and reclaims their IP ranges.
+    /// Drops dead hosts from the mesh of a swarm, and reclaims their IP ranges.
     async fn evict(
         &self,
         client: &Client,
@@ -181,7 +181,7 @@ impl Remove {
         let command = PasswordCommand::Evict(remove.iter().map(|host| host.id).collect());
         client.command(&Command::Password(command)).await?;
 
-        eprintln!("weave: the mesh has no password, so a removed host can join again");
+        eprintln!("weave: a removed host can join again until you run `docker node rm`");
         outcome.add(format!("removed {names}"));
         Ok(outcome)
     }
@@ -463,7 +463,14 @@ async fn rotate(
     };
     client.command(&Command::Password(command)).await?;
 
-    terminal::print(WHAT_NEXT)?;
+    // Paired hosts have no password in their settings.
+    if mesh_status(client).await?.generated {
+        terminal::print(
+            "If you provision hosts with the key, `weave password` prints the new one.\n",
+        )?;
+    } else {
+        terminal::print(WHAT_NEXT)?;
+    }
     let mut outcome = report_spread(client).await?;
 
     outcome.add("replaced the password");

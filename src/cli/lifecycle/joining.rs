@@ -42,8 +42,7 @@ pub(super) struct Progress {
 pub(super) enum NotJoined {
     #[error(
         "this host has not joined the mesh, because its password was rejected\n\
-         launch it with the WEAVE_PASSWORD that `weave password` prints on a host of the mesh; if this host \
-         is the first to get a password, launch the others with it\n\
+         launch it with the WEAVE_PASSWORD that `weave password` prints on a host of the mesh\n\
          the plugin is running with the new settings, and keeps trying"
     )]
     Rejected,
@@ -64,8 +63,7 @@ pub(super) enum NotJoined {
     #[error(
         "the new password would shut this host out of the mesh\n\
          to change the password on all hosts, run: weave password --change --stdin\n\
-         to give a mesh its first password, or to move this host to another mesh, run `weave stop` \
-         before `weave launch`"
+         to move this host to another mesh, run `weave stop` before `weave launch`"
     )]
     ShutOut,
     #[error(

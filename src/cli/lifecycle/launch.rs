@@ -46,10 +46,14 @@ use crate::cli::{advice, terminal};
 use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets, toggles};
 use crate::daemon::{failed_start, ipam};
 use crate::status::render::Section;
-use crate::status::report::no_password;
 use crate::status::{Report, mesh_ports};
 
 const RESTARTED: &str = "restarted the plugin";
+
+const UPGRADE_TOGETHER: &str = "\
+this mesh has no password, so its hosts must be upgraded together: this one is cut off from the \
+others until they run this version too\n\
+they then agree on a key by themselves, and encrypt all traffic outside --trusted-subnets";
 
 #[derive(Debug, Args)]
 #[command(version = VERSION)]
@@ -148,6 +152,9 @@ impl Launch {
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
 
         super::refusals::warn(&docker.engine, paths).await;
+        if launcher.before.is_open {
+            eprintln!("weave: {UPGRADE_TOGETHER}");
+        }
         if self.dry_run {
             return Ok(launcher.preview(&plan, switches)?);
         }
@@ -275,6 +282,8 @@ struct Before {
     has_joined: bool,
     /// Whether the daemon has failed to open its journal, which it tries only at its start.
     lacks_allocator: bool,
+    /// Whether it is in a mesh that admits any host, as earlier versions did without a password.
+    is_open: bool,
     /// The mesh ports of this host and its reachable peers.
     ports: BTreeSet<u16>,
 }
@@ -294,6 +303,10 @@ impl Before {
             lacks_allocator: report.own_warnings.iter().any(|warning| {
                 warning.key() == (Code::STATE_UNREADABLE.name(), ipam::WARNING_SUBJECT)
             }),
+            is_open: report
+                .mesh
+                .as_ref()
+                .is_some_and(|mesh| !mesh.password && !mesh.swarm && mesh.peers.len() > 1),
             ports: mesh_ports::all(&report).into_values().collect(),
             version: Some(report.version),
         }
@@ -459,11 +472,8 @@ impl<'a> Launcher<'a> {
         previous: &RawSettings,
     ) -> Result<PasswordMatch, CommandError> {
         let is_running = self.before.version.is_some();
-        let current = if is_running {
-            self.before.password.clone()
-        } else {
-            previous.load(self.paths).0.password
-        };
+        let in_use = self.before.password.clone();
+        let current = in_use.or_else(|| previous.load(self.paths).0.password);
 
         match (&settings.password, &current) {
             (Some(wanted), Some(current)) => {
@@ -783,8 +793,9 @@ impl<'a> Launcher<'a> {
         components.wait(client).await?;
         client.command(&Command::ChooseNetworks).await?;
 
-        let has_new_password =
-            self.before.version.is_some() && password_in_use(client).await != self.before.password;
+        let has_new_password = settings.password.is_some()
+            && self.before.version.is_some()
+            && password_in_use(client).await != self.before.password;
         let expectation = match self.wait {
             _ if has_new_password && self.before.has_joined => Expectation::Rejoin,
             Some(timeout) => Expectation::Join(timeout),
@@ -806,7 +817,10 @@ impl<'a> Launcher<'a> {
         {
             terminal::print(&format!("{text}\n"))?;
         }
-        print_warnings(&report, &lines, &settings, self.engine).await?;
+        if let Some(text) = peer_report::ways_in(&report) {
+            terminal::print(&text)?;
+        }
+        print_warnings(&report, &lines);
 
         verify_settings(&settings, &report)?;
 
@@ -876,32 +890,18 @@ async fn switch(client: &Client, part: Component, on: Option<bool>) -> Result<bo
 }
 
 /// Prints the outages and this host's warnings, except those that only repeat a line about a peer.
-async fn print_warnings(
-    report: &Report,
-    lines: &[PeerLine],
-    settings: &Settings,
-    engine: &Engine,
-) -> Result<(), CommandError> {
+fn print_warnings(report: &Report, lines: &[PeerLine]) {
     let mut warnings = report.warnings.clone();
     warnings.retain(|warning| {
         let mut own = report.own_warnings.iter();
         warning.is_outage || own.any(|own| own.key() == warning.key())
     });
 
-    // The daemon adds this warning only once it has determined that its scope is local.
-    if settings.password.is_none()
-        && !warnings.iter().any(|one| one.is(Code::NO_PASSWORD))
-        && engine.info().await?.swarm.is_member() != Some(true)
-    {
-        warnings.push(no_password(settings.port.control()));
-    }
-
     for warning in warnings {
         if !lines.iter().any(|line| line.covers(&warning)) {
             eprintln!("weave: warning: {warning}");
         }
     }
-    Ok(())
 }
 
 /// Checks that the daemon reports the expected value for every setting that is not a default.

@@ -1,6 +1,7 @@
 //! Reports the outcome of connecting to each peer that `weave launch` was given.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -19,6 +20,9 @@ use crate::cli::error::CommandError;
 use crate::status::Report;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a host that has named this one may take to dial it in return.
+const PAIRING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of the connection to one peer.
 #[derive(Debug)]
@@ -98,6 +102,10 @@ pub(super) async fn wait(
                     progress.is_settled = false;
                 }
 
+                if elapsed < PAIRING_TIMEOUT && report.mesh.as_ref().and_then(waits_at).is_some() {
+                    progress.is_settled = false;
+                }
+
                 if expectation.is_decided(progress, elapsed) {
                     return Ok((report, lines));
                 }
@@ -150,6 +158,53 @@ pub(super) fn discovered(report: &Report) -> Option<String> {
     Some(format!("connected to {}", short_list(names)))
 }
 
+/// Says how to admit this host, if it is waiting for that.
+pub(super) fn ways_in(report: &Report) -> Option<String> {
+    let mesh = report.mesh.as_ref()?;
+    let member = waits_at(mesh)?;
+
+    let mut text =
+        "This host joins as soon as you run one of these on any host of that mesh:\n".to_owned();
+    if let Some(address) = own_address(mesh, member) {
+        text += &format!("  weave connect {address}\n");
+    }
+    text += &format!(
+        "  weave connect {}    (also works behind NAT)\n\
+         Or launch it with the key that `weave password` prints there:\n  \
+         WEAVE_PASSWORD=KEY weave launch\n",
+        mesh.id
+    );
+    Some(text)
+}
+
+/// Returns the address of a host whose mesh has not admitted this one yet.
+fn waits_at(mesh: &MeshStatus) -> Option<SocketAddr> {
+    let mut outcomes = mesh.dial_outcomes.iter();
+    let (address, _) = outcomes.find(|(_, outcome)| **outcome == DialOutcome::Waiting)?;
+    Some(*address)
+}
+
+/// Returns the address at which `member` can reach this host, unless a NAT is in between.
+fn own_address(mesh: &MeshStatus, member: SocketAddr) -> Option<String> {
+    let mut own = mesh.listening.clone().ok()?;
+    if own.ip().is_unspecified() {
+        let any: IpAddr = match member {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+
+        // Connecting a UDP socket selects its source address, and sends nothing.
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(member).ok()?;
+        own.set_ip(socket.local_addr().ok()?.ip());
+    }
+
+    if own.port() == member.port() {
+        return Some(own.ip().to_string());
+    }
+    Some(own.to_string())
+}
+
 /// Returns whether the host is connected to another one.
 pub(super) fn has_joined(report: &Report) -> bool {
     let Some(mesh) = &report.mesh else {
@@ -196,6 +251,10 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
         return PeerLine::unresolved(&name, cause);
     }
 
+    if name.parse::<PeerId>().is_ok() {
+        return PeerLine::new(&name, "admitted when it connects", false, true);
+    }
+
     // A name may have several addresses, and one that works is enough. Outcomes sort best first.
     let outcomes: Vec<_> = target
         .addresses
@@ -221,6 +280,10 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
                 ..PeerLine::new(&name, &state, true, true)
             }
         }
+        DialOutcome::Waiting => PeerLine::new(&name, "waiting to be admitted", true, true),
+        DialOutcome::Stranger(cause) => {
+            PeerLine::new(&name, &format!("not connected: {cause}"), true, true)
+        }
         DialOutcome::Rejected(cause) => {
             let state = format!("not connected: {cause}");
             PeerLine::new(&name, &state, true, is_final(best))
@@ -245,8 +308,7 @@ fn connected(id: PeerId, mesh: &MeshStatus, report: &Report) -> (String, bool) {
     };
 
     let security = match selected.transport {
-        Transport::Tunnel if mesh.password || mesh.swarm => "encrypted",
-        Transport::Tunnel => "encrypted, but not authenticated",
+        Transport::Tunnel => "encrypted",
         Transport::Vxlan | Transport::None => "not encrypted",
     };
     let state = format!(

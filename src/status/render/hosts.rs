@@ -35,6 +35,7 @@ pub(super) fn hosts(report: &Report, text: &mut Text) {
     faulty_paths(report, text);
     targets(report, text);
     attempts(mesh, text);
+    waiting(mesh, text);
     tunnel::traffic(report, text);
 }
 
@@ -89,6 +90,16 @@ fn attempts(mesh: &MeshStatus, text: &mut Text) {
             connections::state(connection.state),
             cell(connections::info(connection, None)),
         ]);
+    }
+}
+
+/// Lists the hosts that have asked to be admitted. Their IDs are in full, because a stranger could
+/// generate an identity with the same prefix as one of them.
+fn waiting(mesh: &MeshStatus, text: &mut Text) {
+    text.start_table("WAITING HOST  FROM  TO ADMIT IT, IF ITS LAUNCH PRINTED THIS ID");
+    for host in &mesh.waiting {
+        let command = format!("weave connect {}", host.id);
+        text.add_row([cell(&host.nickname), cell(host.address), cell(command)]);
     }
 }
 

@@ -28,16 +28,22 @@ pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
     };
     let peers = format!("{known} ({reachable} reachable), including this one");
     text.add_field("Hosts", peers, state);
+
+    if !mesh.waiting.is_empty() {
+        let count = mesh.waiting.len();
+        let value = format!("{count} to be admitted; see `weave status hosts`");
+        text.add_field("Waiting", value, State::Plain);
+    }
 }
 
 /// Describes whether a password is set, and what follows from that.
 fn password(mesh: &MeshStatus) -> &'static str {
-    if mesh.password {
+    if mesh.generated {
+        "generated: only paired hosts can join; container traffic is encrypted"
+    } else if mesh.password {
         "set: container traffic is encrypted"
-    } else if mesh.swarm {
-        "not set: only nodes of this swarm can join; traffic is encrypted between public addresses, and with `-o encrypted`"
     } else {
-        "not set: any host that can reach this one can join; container traffic is not encrypted"
+        "not set: only nodes of this swarm can join; traffic is encrypted between public addresses, and with `-o encrypted`"
     }
 }
 

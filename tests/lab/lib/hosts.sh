@@ -89,6 +89,10 @@ lab_up() { # N: hosts with the test image
   lab image
 }
 
+# Makes the hosts that are installed or launched from now on use VXLAN, which unlike the tunnel
+# keeps forwarding without the daemon.
+trust_underlay() { export WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24; }
+
 # Starts N connected hosts with the plugin and the given settings.
 mesh_up() { # N [K=V...]
   lab_up "$1"
@@ -170,9 +174,9 @@ warnings_with() { # N CODE
 has_warning() { warnings_with "$1" "$2" | matches -F -- "${3:-$2}"; } # N CODE [DETAIL]
 has_no_warning() { local all; all=$(warnings_with "$1" "$2") && [[ $all != *"${3:-$2}"* ]]; } # N CODE [DETAIL]
 
-# Asserts that host N lists no warning but that about the password. Those of other hosts end late.
+# Asserts that host N lists no warning. Those of other hosts end late.
 assert_no_warnings() { wait_for 5 prints '' unexpected_warnings "$1"; } # N
-unexpected_warnings() { warnings_in "$1" warnings | sed '/no password/d; /^$/d'; }
+unexpected_warnings() { warnings_in "$1" warnings | sed '/^$/d'; }
 
 # Like the above for all of `weave status`, which also has the warnings of other hosts.
 status_shows() { weave "$1" status | matches -F -- "$2"; } # N TEXT
@@ -187,6 +191,13 @@ connections() {
     awk '$0 && !seen[$0]++ {count++} END {if (NR) print count + 0}'
 }
 has_connections() { [[ $(connections "$1") == "$2" ]]; }
+
+# Admits hosts that MEMBER has not named, or that were reset, by their IDs.
+admit() { # MEMBER N...
+  local number
+  for number in "$@"; do wait_for 15 value "$number" '{{.mesh.id}}'; done
+  for number in "${@:2}"; do weave "$1" connect "$(value "$number" '{{.mesh.id}}')" >/dev/null; done
+}
 
 mesh_ready() { # N: waits for a full mesh
   local number
@@ -630,6 +641,7 @@ no_tasks_left() { # [N...]: all hosts by default
 # Sets up three hosts with one container each, and continuous pings between hosts 1 and 2
 # (`$ping12`) and hosts 3 and 2 (`$ping32`).
 restart_setup() { # [K=V...]
+  trust_underlay
   mesh_up 3 "$@"
   local number
   for number in 1 2 3; do

@@ -8,9 +8,6 @@ readme_runner=typed
 # The hosts for the prompts `every-node` and `worker`, and a host that answers to all prompts instead.
 readme_nodes='1 2' readme_workers=2 readme_only_host=
 
-# The documents leave the password to the reader.
-export SECRET=correct-horse
-
 # The line of the real nginx's default page that the documents show. The stand-in serves it too.
 NGINX_TITLE='<title>Welcome to nginx!</title>'
 

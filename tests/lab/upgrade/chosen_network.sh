@@ -18,7 +18,9 @@ assert_transport() { # TRANSPORT
 sites_up 2
 switch private
 for number in 1 2; do wire $number eth1 private 10.0.0.1$number/24; done
-for number in 1 2; do PROGRAM=$OLD quietly launch $number 10.0.0.11 10.0.0.12; done
+for number in 1 2; do
+  WEAVE_PASSWORD=secret-password PROGRAM=$OLD quietly launch $number --trusted-subnets 10.0.0.0/24 10.0.0.11 10.0.0.12
+done
 for number in 1 2; do
   wait_for 15 has_weave_network $number
   run $number c$number weave

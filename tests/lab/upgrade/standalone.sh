@@ -3,9 +3,9 @@
 
 STATIC=10.40.0.50
 
-deploy() { # [PASSWORD]
+deploy() { # PASSWORD
   local number
-  WEAVE_PASSWORD=${1:-} PROGRAM=$OLD launch_up 3 --publish-ports 8081-8083 2> >(sed '/no password is set/d' >&2)
+  WEAVE_PASSWORD=$1 PROGRAM=$OLD launch_up 3 --publish-ports 8081-8083
   ipam_network 3 web --ipam-opt works.weave.network=web -o "$CATALOG=traefik."
   for number in 1 2 3; do
     assert_runs_its_program "$number"

@@ -38,7 +38,6 @@ codes! {
     HOST_CLONED = "host-cloned",
     HOST_INCOMPATIBLE = "host-incompatible",
     HOSTNAME_UNRESOLVED = "hostname-unresolved",
-    NO_PASSWORD = "no-password",
     PASSWORD_OUTDATED = "password-outdated",
     MESH_SPLIT = "mesh-split",
     MESH_UNAVAILABLE = "mesh-unavailable",

@@ -42,6 +42,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// whole mesh.
 const MAX_BACKOFF_ISOLATED: Duration = Duration::from_secs(5);
 
+/// Maximum retry delay at a mesh that has yet to admit this host, and may be unable to dial it.
+const MAX_BACKOFF_WAITING: Duration = Duration::from_secs(2);
+
 /// Extra delay before the peer with the higher ID dials a newly discovered peer. Discovery is
 /// usually mutual, so this avoids simultaneous dials.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(300);
@@ -147,6 +150,10 @@ impl Candidate {
         match &self.refusal {
             Some(Refusal::Unreachable(cause)) => Some(DialOutcome::Unreachable(cause.clone())),
             Some(Refusal::RemovedFromMeshThere) => Some(DialOutcome::Removed),
+            Some(Refusal::WaitingHere) => Some(DialOutcome::Waiting),
+            Some(refusal) if refusal.is_about_pairing() || *refusal == Refusal::OpenThere => {
+                Some(DialOutcome::Stranger(refusal.to_string()))
+            }
             Some(refusal @ Refusal::PasswordReplacedHere) => {
                 Some(DialOutcome::PasswordReplaced(refusal.to_string()))
             }
@@ -569,6 +576,12 @@ impl Dialer {
         candidate.attempt = Some(conn);
     }
 
+    /// Returns whether `conn` is an attempt in progress, as opposed to an inbound connection.
+    pub(crate) fn is_attempt(&self, conn: ConnId) -> bool {
+        let mut candidates = self.candidates.values();
+        candidates.any(|candidate| candidate.attempt == Some(conn))
+    }
+
     /// Ends an attempt. Returns the dialled address, or `None` for an inbound connection.
     fn end_attempt(&mut self, conn: ConnId) -> Option<SocketAddr> {
         let mut candidates = self.candidates.iter_mut();
@@ -680,7 +693,9 @@ impl Dialer {
         };
         candidate.failures = candidate.failures.saturating_add(1);
 
-        let max_backoff = if self.is_alone {
+        let max_backoff = if candidate.refusal == Some(Refusal::WaitingHere) {
+            MAX_BACKOFF_WAITING
+        } else if self.is_alone {
             MAX_BACKOFF_ISOLATED
         } else {
             MAX_BACKOFF
@@ -710,6 +725,25 @@ impl Dialer {
             candidate.due = now;
         }
         self.schedule_scan(now);
+    }
+
+    /// Makes the next attempt at `address` due now.
+    pub(crate) fn dial_now(&mut self, address: SocketAddr, now: Instant) {
+        if let Some(candidate) = self.candidates.get_mut(&address) {
+            candidate.due = now;
+            self.schedule_scan(now);
+        }
+    }
+
+    /// Like [`dial_now`](Self::dial_now), for an address whose earlier failures no longer apply.
+    pub(crate) fn dial_afresh(&mut self, address: SocketAddr, now: Instant) {
+        if let Some(candidate) = self.candidates.get_mut(&address) {
+            candidate.failures = 0;
+            candidate.is_refused = false;
+            candidate.refusal = None;
+            candidate.failure = None;
+        }
+        self.dial_now(address, now);
     }
 
     /// Makes the next attempt to reach `peer` at `ip` due now, if the network failed the last one.

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_common::backoff::Backoff;
 use weave_common::peer_address::{Host, PeerAddress};
+use weave_common::types::PeerId;
 use weave_resolver::{ResolveError, Resolver};
 
 use crate::TargetStatus;
@@ -95,10 +96,15 @@ fn names(sources: &TargetsBySource) -> BTreeSet<String> {
         .values()
         .flatten()
         .filter_map(|peer| match peer.host() {
-            Host::Name(name) => Some(name.clone()),
-            Host::Ip(_) => None,
+            Host::Name(name) if !is_id(name) => Some(name.clone()),
+            Host::Name(_) | Host::Ip(_) => None,
         })
         .collect()
+}
+
+/// Returns whether a target is the ID of a host, which is invited but cannot be dialled.
+fn is_id(name: &str) -> bool {
+    name.parse::<PeerId>().is_ok()
 }
 
 /// Combines the targets with the lookup results that are available so far.
@@ -118,6 +124,7 @@ fn target(source: &str, peer: &PeerAddress, found: &Lookups, default_port: u16) 
 
     let (addresses, error) = match peer.host() {
         Host::Ip(ip) => (vec![with_port(ip)], None),
+        Host::Name(name) if is_id(name) => (Vec::new(), None),
         Host::Name(name) => match found.get(name) {
             Some(Ok(ips)) => (ips.iter().map(with_port).collect(), None),
             Some(Err(error)) => (Vec::new(), Some(error.to_string())),

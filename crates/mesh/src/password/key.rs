@@ -1,6 +1,7 @@
 //! The key behind a password.
 
 use std::fmt;
+use std::ops::Range;
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64::Engine;
@@ -16,6 +17,17 @@ const SALT: &[u8] = b"weave mesh password v1";
 
 /// The prefix of a password that spells out its key, in the style of swarm's `SWMKEY-1-`.
 const TOKEN_PREFIX: &str = "WEAVEKEY-1-";
+
+/// The first bytes of a generated key. They let a host that is given only the token tell it from a
+/// chosen password, which pairing must not hand out.
+const GENERATED: [u8; 4] = *b"\xa5\xa8\xab\x79";
+
+/// The position of the byte that says whether a generated key comes from a rotation.
+const ROTATED: usize = 4;
+
+/// The position of a generated key's creation time, by which older keys sort first. The remaining
+/// 184 bits are random.
+const CREATED: Range<usize> = 5..9;
 
 /// The key with which hosts prove that they know a password.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
@@ -103,8 +115,36 @@ impl PasswordKey {
         Self(rand::random())
     }
 
+    /// Makes `random` the key of a mesh that has no password. `created` is in Unix seconds.
+    pub fn generate(mut random: [u8; 32], created: u32) -> Self {
+        random[..ROTATED].copy_from_slice(&GENERATED);
+        random[ROTATED] = 0;
+        random[CREATED].copy_from_slice(&created.to_be_bytes());
+        Self(random)
+    }
+
+    /// Makes `random` the key that replaces this one in a rotation.
+    #[must_use]
+    pub fn successor(&self, mut random: [u8; 32]) -> Self {
+        if self.is_generated() {
+            random[..ROTATED].copy_from_slice(&GENERATED);
+            random[ROTATED] = 1;
+        }
+        Self(random)
+    }
+
+    /// Returns whether this is the key of a mesh for which nobody has chosen a password.
+    pub(crate) fn is_generated(&self) -> bool {
+        self.0.starts_with(&GENERATED)
+    }
+
+    /// Returns whether this is the [successor](Self::successor) of a generated key.
+    pub(crate) fn is_rotated(&self) -> bool {
+        self.is_generated() && self.0[ROTATED] != 0
+    }
+
     /// Returns a password that [derives](Self::derive) this key.
-    pub(crate) fn token(&self) -> Secret {
+    pub fn token(&self) -> Secret {
         let encoded = Zeroizing::new(BASE64_URL_SAFE_NO_PAD.encode(self.0));
         Secret::new([TOKEN_PREFIX, &encoded].concat())
     }

@@ -1,7 +1,8 @@
 //! The mesh's password, and its replacement at runtime (`docs/development/protocol.md`,
 //! "Password rotation").
 //!
-//! A mesh starts with the password from the settings. `weave remove` and `weave password --change`
+//! A mesh starts with the password from the settings, or with a key that its hosts agree on by
+//! [`pairing`]. `weave remove` and `weave password --change`
 //! create a *rotation*: a new key, with the list of members that may receive it. The rotations form
 //! the [`Keyring`], which neighbours pass to each other within their sessions.
 //!
@@ -11,6 +12,7 @@
 
 mod key;
 mod keyring;
+pub mod pairing;
 pub(super) mod roster;
 
 use std::sync::Arc;
@@ -30,7 +32,9 @@ pub struct Passwords {
     pub configured: Option<PasswordKey>,
     /// The other one of its [`PasswordKeys`], which hosts that were given other bytes may use.
     pub alias: Option<PasswordKey>,
-    /// The keyring, if it has replaced that password.
+    /// The key from this host's state, if the settings have none or pairing has replaced theirs.
+    pub stored: Option<PasswordKey>,
+    /// The keyring, if it has replaced those.
     pub keyring: Option<Arc<Keyring>>,
 }
 
@@ -59,18 +63,23 @@ impl Passwords {
     pub fn current(&self) -> Option<&PasswordKey> {
         match &self.keyring {
             Some(keyring) => Some(keyring.key()),
-            None => self.configured.as_ref(),
+            None => self.stored.as_ref().or(self.configured.as_ref()),
         }
     }
 
     /// Returns whether `key` is that of the password in the settings.
-    pub(crate) fn is_configured(&self, key: &PasswordKey) -> bool {
+    fn is_configured(&self, key: &PasswordKey) -> bool {
         self.configured.as_ref() == Some(key) || self.alias.as_ref() == Some(key)
+    }
+
+    /// Returns whether any host may join with `key`, provided that there is no keyring.
+    pub(crate) fn accepts(&self, key: &PasswordKey) -> bool {
+        self.current() == Some(key) || self.alias.as_ref() == Some(key)
     }
 
     /// Returns whether the settings have a password that the keyring has replaced.
     pub(crate) fn has_outdated_setting(&self) -> bool {
-        self.current().is_some_and(|key| !self.is_configured(key))
+        self.configured.is_some() && self.current().is_some_and(|key| !self.is_configured(key))
     }
 
     /// Returns the latest rotation, which a handshake announces to the other side.

@@ -99,7 +99,7 @@ impl Roster {
         let peer = session.peer;
         let Some(keyring) = &self.passwords.keyring else {
             return match &session.password {
-                Some(key) if !self.passwords.is_configured(key) => Err(Refusal::PasswordMismatch),
+                Some(key) if !self.passwords.accepts(key) => Err(Refusal::PasswordMismatch),
                 _ => Ok(()),
             };
         };

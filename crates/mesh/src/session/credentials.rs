@@ -10,6 +10,7 @@ use zeroize::Zeroizing;
 use super::identity::Identity;
 use super::membership::Membership;
 use crate::password::Passwords;
+use crate::password::pairing::Invitations;
 
 /// The part of the mesh identity that tunnel handshakes use.
 #[derive(Clone)]
@@ -46,6 +47,8 @@ pub struct Credentials {
     pub(crate) identity: Identity,
     /// The passwords, one of which the other side must know.
     pub(crate) passwords: Passwords,
+    /// The peers with which this host pairs if they know none of them.
+    pub(crate) invitations: Option<Invitations>,
     /// The only peers that may join with a password, if this host has been removed.
     pub(crate) closed_membership: Option<BTreeSet<PeerId>>,
     /// The swarm membership, which authenticates both sides if no password is set.
@@ -65,6 +68,7 @@ impl Credentials {
         Self {
             identity,
             passwords,
+            invitations: None,
             closed_membership: None,
             membership: Membership::default(),
             details,

@@ -20,9 +20,12 @@
 //!    |<---------------------------------------------|
 //! ```
 //!
-//! If a password is set, `Hello` carries SPAKE2 elements. Otherwise it carries the host's proof of
-//! swarm membership, if the host is in a swarm. The second and third Noise message name the latest
+//! If the host has a password or a generated key, `Hello` carries SPAKE2 elements. Otherwise it
+//! carries its proof of swarm membership. The second and third Noise message name the latest
 //! rotation of their sender's password, by which the receiver selects the passwords to try.
+//!
+//! If two generated keys differ, `Greeting` and `Offer` take the place of `Details`. That
+//! [pairs](crate::password::pairing) the hosts, and ends the connection without a session.
 //!
 //! # Security
 //!
@@ -50,8 +53,9 @@
 //! [`Membership`](crate::Membership). Anyone who can reach the port can read the certificate,
 //! as they can on the swarm's own port.
 //!
-//! With neither a password nor a swarm, the channel is protected against eavesdropping, but anyone
-//! who can reach the port may join.
+//! **A host that is not invited** learns a public key and that it is not invited. An invitation is
+//! for the static key that Noise has authenticated, so it is of no use to a man in the middle, unless
+//! that was in place when the address first answered.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,6 +74,7 @@ use zeroize::Zeroize;
 use super::credentials::{Credentials, Details};
 use super::membership::{Member, Proof};
 use super::refusal::{Penalty, Refusal, VersionRange};
+use crate::password::pairing::{Greeting, Offer};
 use crate::password::{PasswordKey, RotationId};
 
 /// The first bytes of every session. The original Weave Net sends the ASCII string `weave` instead.
@@ -179,6 +184,10 @@ enum Phase {
     /// Holds, for each pair of passwords, the index of the local one and the expected confirmation.
     /// At least one must match.
     Confirm(Vec<(usize, [u8; 32])>),
+    /// Only the other side has a key. Its refusal tells whether that is a password.
+    Refuse,
+    Greeting,
+    Offer,
     Details,
     Done(Details),
     Refused(Refusal),
@@ -193,6 +202,8 @@ enum HandshakeMessage {
     /// One key confirmation for each pair of passwords.
     Confirm(Vec<[u8; 32]>),
     Details(Details),
+    Greeting(Greeting),
+    Offer(Offer),
 }
 
 impl Handshake {
@@ -258,8 +269,8 @@ impl Handshake {
     /// password guess whose result the attacker has already seen.
     pub(crate) fn disconnect_penalty(&self) -> Penalty {
         match self.phase {
-            Phase::Noise(_) | Phase::Hello(_) | Phase::Confirm(_) => Penalty::AuthFailure,
-            _ => Penalty::None,
+            Phase::Preamble | Phase::Details | Phase::Done(_) | Phase::Refused(_) => Penalty::None,
+            _ => Penalty::AuthFailure,
         }
     }
 
@@ -466,7 +477,14 @@ impl Handshake {
 
     fn on_message(&mut self, phase: Phase, message: HandshakeMessage) -> Result<Phase, Refusal> {
         match (phase, message) {
-            (_, HandshakeMessage::Refuse(code)) => match Refusal::from_remote_code(code) {
+            (phase, HandshakeMessage::Refuse(code)) => match Refusal::from_remote_code(code) {
+                // The other side does not pair, so it has a password.
+                Refusal::PasswordMismatch
+                    if matches!(phase, Phase::Greeting)
+                        && self.local.passwords.configured.is_none() =>
+                {
+                    Err(Refusal::PasswordMissingHere)
+                }
                 // Only a host that knows the password can tell that it has been replaced.
                 Refusal::PasswordReplacedHere if self.confirmed.is_none() => {
                     Err(Refusal::PasswordMismatch)
@@ -479,6 +497,8 @@ impl Handshake {
             (Phase::Confirm(expected), HandshakeMessage::Confirm(received)) => {
                 self.on_confirm(&expected, &received)
             }
+            (Phase::Greeting, HandshakeMessage::Greeting(theirs)) => self.send_offer(&theirs),
+            (Phase::Offer, HandshakeMessage::Offer(theirs)) => Err(Refusal::Paired(theirs)),
             (Phase::Details, HandshakeMessage::Details(details)) => {
                 // The key cannot tell this daemon from a clone of its host, but the instance can.
                 if details.instance == self.local.details.instance {
@@ -497,19 +517,48 @@ impl Handshake {
     ) -> Result<Phase, Refusal> {
         let has_password_here = !exchanges.is_empty();
         let has_password_there = !hello.elements.is_empty();
+        let is_generated = self
+            .passwords
+            .first()
+            .is_some_and(PasswordKey::is_generated);
 
         match (has_password_here, has_password_there) {
             (true, true) => self.send_confirm(exchanges, &hello.elements),
-            (true, false) => Err(Refusal::PasswordMissingThere),
-            (false, true) => Err(Refusal::PasswordMissingHere),
+            (true, false) if !is_generated => Err(Refusal::PasswordMissingThere),
+            (true, false) if hello.proof.is_some() => Err(Refusal::OutsideSwarmHere),
+            (true, false) => Err(Refusal::OpenThere),
+            (false, true) => Ok(Phase::Refuse),
             (false, false) => {
                 let peer = PeerId::of_public_key(&self.remote_key);
                 let membership = &self.local.membership;
-                self.member = membership.authorise(peer, hello.proof.as_ref(), self.now)?;
-                tracing::debug!(%peer, member = ?self.member, "admitted a peer without a password");
+                let member = membership.authorise(peer, hello.proof.as_ref(), self.now)?;
+                tracing::debug!(%peer, ?member, "admitted a node of the swarm");
+                self.member = Some(member);
                 self.send_details()
             }
         }
+    }
+
+    /// Starts to pair with a peer that has another key, if this host pairs.
+    fn send_greeting(&mut self) -> Result<Phase, Refusal> {
+        let invitations = self.local.invitations.as_ref();
+        let invitations = invitations.ok_or(Refusal::PasswordMismatch)?;
+
+        let peer = PeerId::of_public_key(&self.remote_key);
+        let greeting = invitations.greet(peer, &self.local.details.nickname);
+        self.send(&HandshakeMessage::Greeting(greeting))?;
+        Ok(Phase::Greeting)
+    }
+
+    /// Sends this host's key, provided that each host has invited the other.
+    fn send_offer(&mut self, theirs: &Greeting) -> Result<Phase, Refusal> {
+        let invitations = self.local.invitations.as_ref();
+        let invitations = invitations.ok_or(Refusal::PasswordMismatch)?;
+
+        let peer = PeerId::of_public_key(&self.remote_key);
+        let offer = invitations.answer(peer, theirs)?.clone();
+        self.send(&HandshakeMessage::Offer(offer))?;
+        Ok(Phase::Offer)
     }
 
     /// Finishes one exchange for each pair of a local and a remote password, and sends `Confirm`.
@@ -560,7 +609,7 @@ impl Handshake {
         let matching = pairs.filter(|((_, expected), received)| expected.ct_eq(*received).into());
         self.confirmed = matching.map(|((local, _), _)| *local).min();
         let Some(confirmed) = self.confirmed else {
-            return Err(Refusal::PasswordMismatch);
+            return self.send_greeting();
         };
 
         let peer = PeerId::of_public_key(&self.remote_key);
@@ -694,9 +743,12 @@ fn noise_refusal(error: snow::Error) -> Refusal {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;
+    use crate::password::pairing::Invitations;
     use crate::password::{Keyring, Passwords, RemovedHost};
     use crate::session::identity::Identity;
     use crate::session::membership::{self, Membership};
@@ -777,17 +829,101 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn both_sides_authenticate_with_and_without_a_password() {
-        for password in [None, Some(1)] {
-            let (one, two) = (credentials(password), credentials(password));
-            let mut pair = Pair::of(Arc::clone(&one), Arc::clone(&two));
-            assert_eq!(pair.run(|_| ()), (Ok(()), Ok(())));
-            let seen_by_one = pair.initiator.into_established().unwrap();
-            let seen_by_two = pair.responder.into_established().unwrap();
-            assert_eq!(seen_by_one.peer, two.identity.id());
-            assert_eq!(seen_by_two.peer, one.identity.id());
-            assert_eq!(seen_by_two.details, one.details);
-        }
+    fn both_sides_authenticate_with_a_password() {
+        let (one, two) = (credentials(Some(1)), credentials(Some(1)));
+        let mut pair = Pair::of(Arc::clone(&one), Arc::clone(&two));
+        assert_eq!(pair.run(|_| ()), (Ok(()), Ok(())));
+        let seen_by_one = pair.initiator.into_established().unwrap();
+        let seen_by_two = pair.responder.into_established().unwrap();
+        assert_eq!(seen_by_one.peer, two.identity.id());
+        assert_eq!(seen_by_two.peer, one.identity.id());
+        assert_eq!(seen_by_two.details, one.details);
+    }
+
+    #[test]
+    fn there_is_no_session_without_credentials() {
+        let mut pair = Pair::new(None, None);
+        let (one, two) = pair.run(|_| ());
+        assert!(one.is_err() && two.is_err());
+    }
+
+    /// Returns a host with a generated key, which has invited nobody.
+    fn pairing_host(byte: u8) -> Credentials {
+        let key = PasswordKey::generate([byte; 32], 0);
+        let mut host = Credentials::clone(&credentials(None));
+        host.passwords.stored = Some(key.clone());
+        host.invitations = Some(Invitations {
+            peers: BTreeSet::new(),
+            offer: Offer {
+                key,
+                is_shared: false,
+            },
+        });
+        host
+    }
+
+    #[test]
+    fn keys_are_exchanged_only_if_the_invitation_is_mutual() {
+        let (mut one, mut two) = (pairing_host(1), pairing_host(2));
+        let refusals = |one: &Credentials, two: &Credentials| {
+            let (one, two) = Pair::of(Arc::new(one.clone()), Arc::new(two.clone())).run(|_| ());
+            (one.unwrap_err(), two.unwrap_err())
+        };
+        let invite = |host: &mut Credentials, other: &Credentials| {
+            let invitations = host.invitations.as_mut().unwrap();
+            invitations.peers.insert(other.identity.id());
+            Refusal::Paired(invitations.offer.clone())
+        };
+        assert_eq!(refusals(&one, &two), (Refusal::Stranger, Refusal::Stranger));
+
+        one.details.nickname = "a\u{1b}[2J; b".to_owned();
+        let from_one = invite(&mut one, &two);
+        let nickname = "a??2J??b".to_owned();
+        let waiting = Refusal::WaitingThere { nickname };
+        assert_eq!(
+            refusals(&one, &two),
+            (Refusal::WaitingHere, waiting.clone())
+        );
+        assert_eq!(refusals(&two, &one), (waiting, Refusal::WaitingHere));
+
+        let from_two = invite(&mut two, &one);
+        assert_eq!(refusals(&one, &two), (from_two, from_one));
+    }
+
+    #[test]
+    fn a_stranger_that_ignores_its_refusal_gets_no_key_and_no_name() {
+        let mut victim = begin(Role::Responder, Arc::new(pairing_host(1)));
+        let (mut channel, _) = intrude(&mut victim, Role::Initiator);
+        let mut send = |message: HandshakeMessage| {
+            let plain = postcard::to_stdvec(&message).unwrap();
+            round_trip(&mut channel, &mut victim, &plain)
+        };
+
+        let attacker = begin(Role::Initiator, credentials(None));
+        let elements = vec![attacker.begin_exchange(&[0; 32]).1; 2];
+        let proof = None;
+        send(HandshakeMessage::Hello(Hello { elements, proof })).unwrap();
+        let greeting = send(HandshakeMessage::Confirm(vec![[0; 32]])).unwrap();
+        assert_eq!(greeting, [4, 0, 0, 0]);
+
+        let invitation = Greeting {
+            is_invited: true,
+            is_rotated: false,
+            nickname: String::new(),
+        };
+        send(HandshakeMessage::Greeting(invitation)).unwrap_err();
+        let last = victim.poll_transmit().unwrap();
+        assert_eq!(last.len(), PREFIX_LEN + 2 + TAG_LEN, "more than a refusal");
+    }
+
+    #[test]
+    fn a_host_with_a_password_does_not_pair() {
+        let mut pair = Pair::of(Arc::new(pairing_host(1)), credentials(Some(1)));
+        let refusals = (
+            Err(Refusal::PasswordMissingHere),
+            Err(Refusal::PasswordMismatch),
+        );
+        assert_eq!(pair.run(|_| ()), refusals);
     }
 
     #[test]
@@ -804,7 +940,7 @@ pub(crate) mod tests {
 
     #[test]
     fn trailing_bytes_are_passed_to_the_session() {
-        let mut pair = Pair::new(None, None);
+        let mut pair = Pair::new(Some(1), Some(1));
         pair.run(|_| ()).0.unwrap();
         pair.responder.handle_bytes(b"frame").unwrap();
         assert_eq!(
@@ -891,9 +1027,10 @@ pub(crate) mod tests {
     #[test]
     fn only_swarm_nodes_get_a_session_in_a_swarm() {
         let with = |swarm: &str, removed: &[&str]| {
-            let mut credentials = Credentials::clone(&credentials(None));
+            let mut credentials = pairing_host(1);
             let removed = membership::tests::removed_from_one(removed);
             if !swarm.is_empty() {
+                credentials.passwords = Passwords::default();
                 let peer = credentials.identity.id();
                 let swarm = membership::tests::node(swarm);
                 let at = membership::tests::at();
@@ -976,7 +1113,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_clone_is_not_mistaken_for_a_self_connection() {
-        let one = credentials(None);
+        let one = credentials(Some(1));
         let mut clone = Credentials::clone(&one);
         clone.details.instance ^= 1;
         let mut pair = Pair::of(one, Arc::new(clone));
@@ -1133,9 +1270,8 @@ pub(crate) mod tests {
         fn a_changed_bit_prevents_the_session(
             flight in 0_usize..6,
             bit: prop::sample::Index,
-            password in prop::option::of(Just(1)),
         ) {
-            let mut pair = Pair::new(password, password);
+            let mut pair = Pair::new(Some(1), Some(1));
             let mut flights = 0;
             let _ = pair.run(|bytes| {
                 if flights == flight {

@@ -200,8 +200,7 @@ impl Membership {
         self.swarm != Swarm::None
     }
 
-    /// Verifies a peer's proof and checks that its node is admitted. Returns the node, or `None` if
-    /// neither host is in a swarm.
+    /// Verifies a peer's proof and checks that its node is admitted. Returns the node.
     ///
     /// # Errors
     ///
@@ -211,15 +210,13 @@ impl Membership {
         peer: PeerId,
         proof: Option<&Proof>,
         now: UnixTime,
-    ) -> Result<Option<Member>, Refusal> {
+    ) -> Result<Member, Refusal> {
         let member = self.identify(peer, proof, now)?;
-        if let Some(member) = &member {
-            self.admit(member)?;
-        }
+        self.admit(&member)?;
         Ok(member)
     }
 
-    /// Verifies a peer's proof. Returns its node, or `None` if neither host is in a swarm.
+    /// Verifies a peer's proof. Returns its node.
     ///
     /// # Errors
     ///
@@ -229,15 +226,13 @@ impl Membership {
         peer: PeerId,
         proof: Option<&Proof>,
         now: UnixTime,
-    ) -> Result<Option<Member>, Refusal> {
+    ) -> Result<Member, Refusal> {
         match (&self.swarm, proof) {
-            (Swarm::None, None) => Ok(None),
-            (Swarm::None, Some(_)) => Err(Refusal::OutsideSwarmHere),
+            (Swarm::None, _) => Err(Refusal::OutsideSwarmHere),
             (Swarm::Unproven(reason), _) => Err(Refusal::SwarmUnproven(reason.clone())),
             (Swarm::Node(_), None) => Err(Refusal::OutsideSwarmThere),
             (Swarm::Node(node), Some(proof)) => node
                 .check(proof, &peer_statement(peer), now)
-                .map(Some)
                 .map_err(|error| Refusal::SwarmProof(error.to_string())),
         }
     }
@@ -441,7 +436,7 @@ pub(crate) mod tests {
         })
     }
 
-    fn authorise(here: &Membership, there: &Membership) -> Result<Option<Member>, Refusal> {
+    fn authorise(here: &Membership, there: &Membership) -> Result<Member, Refusal> {
         here.authorise(PeerId::from_bytes([2; 16]), there.proof(), at())
     }
 
@@ -449,7 +444,7 @@ pub(crate) mod tests {
     fn only_nodes_of_the_same_swarm_are_admitted() {
         let manager = member(node("one-manager"), 1, &[]);
         let worker = member(node("one-worker"), 2, &[]);
-        let seen = authorise(&manager, &worker).unwrap().unwrap();
+        let seen = authorise(&manager, &worker).unwrap();
         assert_eq!(
             (seen.node.as_str(), seen.is_manager),
             ("worker-node", false)
@@ -470,7 +465,10 @@ pub(crate) mod tests {
             authorise(&standalone, &worker),
             Err(Refusal::OutsideSwarmHere)
         );
-        assert_eq!(authorise(&standalone, &standalone), Ok(None));
+        assert_eq!(
+            authorise(&standalone, &standalone),
+            Err(Refusal::OutsideSwarmHere)
+        );
         // A proof cannot be reused by another peer.
         let other = PeerId::from_bytes([3; 16]);
         let used = manager.authorise(other, worker.proof(), at());

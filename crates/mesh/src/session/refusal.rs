@@ -4,6 +4,8 @@ use std::fmt;
 
 use thiserror::Error;
 
+use crate::password::pairing::Offer;
+
 /// The reason why a session was not established. The messages are shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
@@ -38,6 +40,36 @@ pub enum Refusal {
     /// Only this host has a password.
     #[error("this host requires a password: set WEAVE_PASSWORD on the remote host too")]
     PasswordMissingThere,
+    /// The hosts have exchanged their keys, and will have the same one in the next handshake.
+    #[error("the hosts have just paired")]
+    Paired(Offer),
+    /// Only this host has invited the other.
+    #[error(
+        "this host is waiting to be admitted: run `weave connect` with its address or ID on a host \
+         of that mesh, or launch it with the WEAVE_PASSWORD that `weave password` prints there"
+    )]
+    WaitingHere,
+    /// Only the remote host has invited the other.
+    #[error(
+        "the remote host is new to this mesh, or was reset: if it is yours, admit it with `weave \
+         connect` and its address"
+    )]
+    WaitingThere {
+        /// The name that it claims.
+        nickname: String,
+    },
+    /// Neither host has invited the other.
+    #[error(
+        "the remote host is not a member of this mesh: to pair the two hosts, run `weave connect` \
+         on each with the address of the other"
+    )]
+    Stranger,
+    /// The remote host has presented neither a key nor a swarm certificate.
+    #[error(
+        "the remote host presented no credentials: upgrade it if it runs an earlier version, or \
+         else run `weave status` on it"
+    )]
+    OpenThere,
     /// Only this host is in a swarm, and no password is set.
     #[error(
         "the remote host presented no swarm certificate: join it to the swarm, run `weave status` \
@@ -112,7 +144,13 @@ impl Refusal {
             | Self::PasswordMissingHere
             | Self::PasswordMissingThere
             | Self::ProtocolError(_) => Penalty::AuthFailure,
-            Self::VersionMismatch { .. }
+            // A generated key cannot be guessed.
+            Self::Paired(_)
+            | Self::WaitingHere
+            | Self::WaitingThere { .. }
+            | Self::Stranger
+            | Self::OpenThere
+            | Self::VersionMismatch { .. }
             | Self::OutsideSwarmThere
             | Self::OutsideSwarmHere
             | Self::SwarmUnproven(_)
@@ -139,6 +177,7 @@ impl Refusal {
     /// are not about to be.
     pub(crate) fn ends_membership(&self) -> bool {
         self.is_about_password()
+            || self.is_about_pairing()
             || matches!(
                 self,
                 Self::SwarmProof(_)
@@ -147,6 +186,14 @@ impl Refusal {
                     | Self::RemovedHere
                     | Self::RemovedFromMeshHere
             )
+    }
+
+    /// Returns whether the hosts could pair, but one of them has not invited the other.
+    pub(crate) fn is_about_pairing(&self) -> bool {
+        matches!(
+            self,
+            Self::WaitingHere | Self::WaitingThere { .. } | Self::Stranger
+        )
     }
 
     /// Returns whether the hosts have different passwords, or only one of them has a password.
@@ -168,6 +215,7 @@ impl Refusal {
             self,
             Self::Unreachable(_)
                 | Self::Abandoned(_)
+                | Self::Paired(_)
                 | Self::SelfConnection
                 | Self::VersionMismatch { .. }
                 | Self::ProtocolError(_)
@@ -190,7 +238,7 @@ impl Refusal {
             Self::PasswordMissingThere => 3,
             Self::SelfConnection => 4,
             Self::OutsideSwarmThere => 5,
-            Self::OutsideSwarmHere => 6,
+            Self::OutsideSwarmHere | Self::OpenThere => 6,
             Self::SwarmUnproven(_) => 7,
             Self::SwarmProof(_) => 8,
             Self::RemovedThere => 9,

@@ -15,7 +15,7 @@ use crate::{Kind, MeshEvent, Records, Refusal};
 
 impl MeshState {
     /// Handles a handshake that failed after `peer` had proved its identity.
-    pub fn handle_refusal(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
+    pub(super) fn handle_refusal(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
         // A forgotten peer belongs to a mesh that this host has left, and still refuses its identity.
         let is_forgotten = self.replica.position(peer).is_forgotten();
 

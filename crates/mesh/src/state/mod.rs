@@ -6,6 +6,7 @@
 
 mod authorisation;
 mod departure;
+mod pairing;
 mod paths;
 mod presence;
 mod rotation;
@@ -47,14 +48,17 @@ use super::gossip::replica::{Applied, Changes, Replica};
 pub use super::lapsed::Lapse;
 use super::lapsed::Lapsed;
 use super::members::Members;
+use super::password::pairing::{Pairing, PairingInfo};
 use super::peers::Peers;
 use super::problems::Problems;
+use super::rate_limit::RateLimit;
 use super::relay_auth::RelayAuth;
 use super::router::{Router, SendError};
 use super::session::membership::Membership;
 use super::session::table::{Link, Sessions};
 pub use super::session::{ConnId, Session};
 use super::status::StatusView;
+use super::waiting::Waiting;
 use super::{Change, Key, Kind, MeshEvent, MeshStatus, Records, Refusal, Removal, TargetStatus};
 
 /// Minimum lifetime of a stable session. If a stable session fails, the peer is redialled without
@@ -72,6 +76,9 @@ const RETURN_ROUNDS: u64 = 2;
 
 /// Debounce delay for writing peer addresses to disk.
 const PERSIST_DELAY: Duration = Duration::from_secs(5);
+
+/// How often per minute callers can make this host dial its targets ahead of schedule.
+const MAX_EARLY_DIALS: usize = 60;
 
 /// Maximum number of characters of a stored nickname: Linux's `HOST_NAME_MAX`.
 const MAX_NICKNAME_LEN: usize = 64;
@@ -115,6 +122,12 @@ pub struct MeshState {
     /// The removals that this instance has made.
     own_removals: BTreeMap<PeerId, Removal>,
     duplicates: DuplicateDetector,
+
+    /// `None` if the stored state is unreadable, so that this host cannot tell whom it has met.
+    pairing: Option<Pairing>,
+    pairing_records: BTreeMap<PeerId, PairingInfo>,
+    waiting: Waiting,
+    early_dials: RateLimit,
 
     replica: Replica,
     /// The kinds of which a record has been left out.
@@ -172,6 +185,10 @@ impl MeshState {
             lapsed,
             own_removals: BTreeMap::new(),
             duplicates: DuplicateDetector::new(config.instance, config.renewed),
+            pairing: None,
+            pairing_records: BTreeMap::new(),
+            waiting: Waiting::default(),
+            early_dials: RateLimit::per_minute(MAX_EARLY_DIALS),
             replica: Replica::new(config.id, epoch.get(), config.signer.clone()),
             unpublished: BTreeMap::new(),
             epoch,
@@ -294,8 +311,8 @@ impl MeshState {
     ) {
         let was_outbound = self.dialer.handle_failure(conn, refusal, now);
 
-        // A removed host is expected to keep trying, and needs no attention.
-        let is_expected = *refusal == Refusal::RemovedFromMeshThere;
+        // A removed or waiting host is expected to keep trying, and needs no attention.
+        let is_expected = *refusal == Refusal::RemovedFromMeshThere || refusal.is_about_pairing();
         if !was_outbound && refusal.is_auth_failure() && !is_expected {
             self.problems.record_refusal(remote.ip(), refusal, now);
         }
@@ -304,6 +321,7 @@ impl MeshState {
     /// Replaces the targets of all sources (`settings`, `swarm`, `file`, `command`, ...).
     pub fn handle_targets(&mut self, targets: Vec<TargetStatus>, now: Instant) {
         self.dialer.set_targets(targets, now);
+        self.update_pairing(now);
         self.is_choice_outdated = true;
     }
 
@@ -584,10 +602,10 @@ impl MeshState {
         self.replica.records()
     }
 
-    /// Returns the status of the mesh. The shell fills in `listening`, `password` and `counters`,
+    /// Returns the status of the mesh. The shell fills in `listening` and `counters`,
     /// and appends its own warnings.
     pub fn status(&self, now: Instant) -> MeshStatus {
-        let mut status = self.status_view().status(now);
+        let mut status = self.status_view().status(self.waiting_hosts(now), now);
         status.warnings.extend(self.publication_warning());
         status
     }
@@ -663,6 +681,7 @@ impl MeshState {
         let (broadcast, mut cx) = self.gossip(now);
         broadcast.start_sync(conn, &mut cx);
         self.send_unreachable(conn, now);
+        self.handle_key_confirmed(now);
     }
 
     /// Returns whether a session with a new neighbour can be kept, evicting another if necessary.
@@ -1095,6 +1114,7 @@ impl MeshState {
             }
             // A reboot within the usual delay would leave this host waiting for the peer.
             (Kind::LEAVING, _) => self.persist_at = Some(now),
+            (Kind::PAIRING, _) => self.handle_pairing_record(owner, value),
             (Kind::LAPSED, _) => self.lapsed.handle_record(owner, value),
             _ => {}
         }
@@ -1158,6 +1178,7 @@ impl MeshState {
 
         self.members.forget(peer);
         self.members.roster.forget(peer);
+        self.edit_pairing(|pairing| pairing.retain_members(|member| *member != peer));
         self.lapsed.forget(peer, now);
         self.router.forget(peer);
         self.is_choice_outdated |= self.choices.paths.remove(&peer).is_some();
@@ -1176,6 +1197,7 @@ impl MeshState {
         self.bump_epoch(deferred, now);
 
         self.expire(now);
+        self.update_pairing(now);
         self.request_absent();
         self.repeat_unreachable(now);
         self.router.optimise(now);

@@ -27,12 +27,6 @@ pub enum RotateError {
          `docker node rm` on a manager"
     )]
     Swarm,
-    /// The mesh admits every host.
-    #[error(
-        "this mesh has no password, so any host can join; to set one, run `weave stop` and \
-         `WEAVE_PASSWORD=... weave launch` on each host that is to stay"
-    )]
-    NoPassword,
     /// The new password is the current one or an earlier one.
     #[error("the mesh has used this password before, so removed hosts know it; choose another")]
     Reused,
@@ -42,7 +36,8 @@ pub enum RotateError {
 }
 
 impl MeshState {
-    /// Sets the passwords from the settings or from disk. Call this before the first session.
+    /// Sets the passwords from the settings or from disk. Call this before the first session, and
+    /// when this host joins or leaves a swarm.
     pub fn handle_passwords(&mut self, passwords: Passwords, now: Instant) {
         self.members.roster.set_passwords(passwords);
         self.members.roster.mark_stored();
@@ -70,11 +65,12 @@ impl MeshState {
     ///
     /// Fails if the mesh has no password.
     pub(crate) fn current_key(&self) -> Result<&PasswordKey, RotateError> {
-        match self.members.roster.passwords().current() {
-            Some(key) => Ok(key),
-            None if self.members.is_restricted() => Err(RotateError::Swarm),
-            None => Err(RotateError::NoPassword),
-        }
+        self.passwords().current().ok_or(RotateError::Swarm)
+    }
+
+    /// Returns the passwords for handshakes.
+    pub fn passwords(&self) -> &Passwords {
+        self.members.roster.passwords()
     }
 
     /// Returns the peers that a rotation can keep or remove, including this one.
@@ -108,7 +104,7 @@ impl MeshState {
         removals
     }
 
-    /// Removes a dead peer from a mesh that has no password. Nothing keeps it from returning.
+    /// Removes a dead peer from the mesh of a swarm. Nothing keeps it from returning.
     pub(crate) fn remove_without_password(&mut self, peer: PeerId, now: Instant) {
         self.record_removal(peer);
         self.forget(peer, now);
@@ -201,7 +197,7 @@ impl MeshState {
             return;
         };
 
-        // Without a password, anyone could have opened the session and would lock the operator out.
+        // In a swarm without a password, a keyring would lock the other nodes out.
         if self.current_key().is_err() {
             return;
         }
@@ -210,7 +206,7 @@ impl MeshState {
             return;
         };
 
-        let fresh = PasswordKey(self.rng.random());
+        let fresh = ours.key().successor(self.rng.random());
         match ours.merge(theirs, fresh, signer) {
             Ok(merged) if merged == **ours => {}
             Ok(merged) if merged.id() == theirs.id() => {
@@ -282,6 +278,7 @@ impl MeshState {
             }
         }
 
+        self.handle_rotated(&keyring);
         self.stop_dialling_removed();
         self.publish_rotation(now);
         self.persist();

@@ -377,8 +377,7 @@ impl NetworkState {
     /// Adds or updates a network, and returns whether anything changed.
     ///
     /// # Errors
-    /// Fails if the network requests encryption but neither a swarm nor a password authenticates
-    /// peers, or if another segment already uses its VNI.
+    /// Fails if another segment already uses its VNI.
     pub(super) fn handle_create_network(
         &mut self,
         mut spec: NetworkSpec,
@@ -396,10 +395,6 @@ impl NetworkState {
             return Ok(false);
         }
 
-        let are_peers_authenticated = self.local.config.encryption.encrypt || spec.is_swarm();
-        if spec.options.encrypted && !are_peers_authenticated {
-            return Err(NetworkError::Unprotected);
-        }
         vni::check_unique(&spec, self.local.networks())?;
 
         // The old segment's devices and records must go before the network joins another.
@@ -473,9 +468,9 @@ impl NetworkState {
         self.refresh_all_segments();
     }
 
-    /// Sets the trusted subnets, which decide on the VXLAN devices and on the next hops.
-    pub(super) fn handle_trusted_subnets(&mut self, trusted: Vec<IpNet>) {
-        self.local.config.encryption.trusted = trusted;
+    /// Sets where plaintext is allowed, which decides on the VXLAN devices and on the next hops.
+    pub(super) fn handle_encryption(&mut self, encryption: crate::EncryptionSettings) {
+        self.local.config.encryption = encryption;
         self.refresh_all_segments();
     }
 

@@ -138,14 +138,6 @@ fn an_encrypted_network_uses_the_tunnel_alone_on_all_its_hosts() {
     let segments = one.state.view().status().segments;
     assert!(segments[0].encrypted);
     assert!(segments[0].mtu < two.state.view().status().segments[0].mtu);
-
-    let refused = one.state.handle_create_network(NetworkSpec {
-        id: "n1".parse().unwrap(),
-        pools: Vec::new(),
-        options: encrypted(None),
-    });
-    let text = refused.unwrap_err().to_string();
-    assert!(text.contains("WEAVE_PASSWORD"), "{text}");
 }
 
 #[test]

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use tracing::debug;
 use weave_common::types::PeerId;
+use weave_network::EncryptionSettings;
 
 use super::{Action, PathSelector, bring_forward};
 use crate::vxlan_probe::{ProbeResult, Target};
@@ -36,10 +36,10 @@ impl PathSelector {
         self.changed = true;
     }
 
-    /// Sets this host's trusted subnets. `senders` are the hosts that the VXLAN filter still allows.
-    pub(crate) fn handle_trusted_subnets(
+    /// Sets where plaintext is allowed. `senders` are the hosts that the VXLAN filter still allows.
+    pub(crate) fn handle_encryption(
         &mut self,
-        trusted: Vec<IpNet>,
+        encryption: EncryptionSettings,
         senders: BTreeSet<IpAddr>,
         now: Instant,
     ) {
@@ -47,7 +47,7 @@ impl PathSelector {
             peer.trust_changed_at = Some(now);
         }
 
-        self.config.encryption.trusted = trusted;
+        self.config.encryption = encryption;
         self.config.former_senders = &self.config.former_senders & &senders;
         self.senders = senders;
         self.changed = true;

@@ -30,6 +30,7 @@ refusal=$(weave 1 prime 2>&1) && fail "an observer completed the quorum"
 assert_contains "$refusal" "waiting for 2 of 3 expected hosts"
 assert_contains "$refusal" "no configured host is missing"
 plugin 3 "EXTRA_ARGS=--ipalloc-init=consensus=3" WEAVE_PEERS=$UNDERLAY.1
+admit 1 3
 wait_for 15 has_ring 1
 for number in 2 3; do network $number web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/16; done
 for number in 1 2 3; do run_many $number c web 2; done >"$WORK/addresses"
@@ -57,6 +58,7 @@ for number in 1 2; do
 done >"$WORK/addresses"
 assert_unique "$WORK/addresses" 6
 weave 1 connect $UNDERLAY.2
+weave 2 connect $UNDERLAY.1
 wait_for 15 has_connections 1 1
 wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_eq "$(ring 1)" "$(ring 2)" ring
@@ -67,6 +69,7 @@ plugin 3
 network 3 other --ipam-driver "$PLUGIN" --subnet 10.61.0.0/16
 run 3 c1 other
 weave 3 connect $UNDERLAY.1
+admit 1 3
 wait_for 15 conflicts_contain 3 "divided separately"
 for number in 1 3; do wait_for 15 conflicts_contain $number '`weave reset` on host3,'; done
 assert_contains "$(weave 1 status)" "divided separately"
@@ -79,6 +82,7 @@ d 3 rm -f c1 c9 >/dev/null
 d 3 network rm other >/dev/null
 weave 3 reset --yes --force >/dev/null
 plugin 3 WEAVE_PEERS=$UNDERLAY.1 EXTRA_ARGS=--ipalloc-init=observer
+admit 1 3
 wait_for 20 has_ring 3
 assert_eq "$(ring 3)" "$(ring 1)" ring
 for number in 1 2 3; do wait_for 30 no_conflicts $number; done

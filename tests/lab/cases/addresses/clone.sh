@@ -14,8 +14,8 @@ for number in 1 2; do run_many $number c web 3; done >"$WORK/addresses"
 identity() { on "$1" jq -r .secret_key /var/lib/weave/identity.json; }
 original=$(identity 1)
 
-# Host 3 starts with host 1's identity and IPAM state.
-on 1 tar -C /var/lib/weave -c identity.json ipam | on 3 sh -c 'mkdir -p /var/lib/weave && tar -C /var/lib/weave -x'
+# Host 3 starts with host 1's identity, key and IPAM state.
+on 1 tar -C /var/lib/weave -c identity.json trust.json ipam | on 3 sh -c 'mkdir -p /var/lib/weave && tar -C /var/lib/weave -x'
 assert_eq "$(identity 3)" "$original" "identity of the clone"
 expect_exit 3 'exit status: 1'
 lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_DNS=true

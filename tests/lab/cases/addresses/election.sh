@@ -7,6 +7,7 @@
 lab_up 2
 lab plugin 1 install
 lab plugin 2 install "EXTRA_ARGS=--ipalloc-init=observer" WEAVE_PEERS=$UNDERLAY.1
+admit 1 2
 wait_for 15 has_connections 2 1
 for number in 1 2; do
   assert_empty ring $number

@@ -2,6 +2,7 @@
 # No address is allocated twice when daemons are killed while three hosts allocate at full speed.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
+trust_underlay
 
 mesh_up 3 IPALLOC_RANGE=10.128.0.0/9
 for number in 1 2 3; do wait_for 8 weave $number prime; done

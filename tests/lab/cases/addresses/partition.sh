@@ -11,6 +11,7 @@ lab plugin 2 install "WEAVE_PEERS=$(peer_list 2)"
 wait_for 12 weave 1 prime
 wait_for 10 has_ring 2
 lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)"
+admit 1 3
 mesh_ready 3
 wait_for 10 has_ring 3
 assert_eq "$(owned 3 3)" 0 "addresses of a host that joined later"

@@ -15,6 +15,7 @@ for number in 1 2 3; do
   on $number timeout 60 "$BUNDLE/rootfs/weave" reset --yes
   on $number test ! -e /var/lib/weave
   lab plugin $number install "WEAVE_PEERS=$(peer_list 3)"
+  admit $((number % 3 + 1)) $number
   wait_for 15 has_connections $number 2
   wait_for 10 has_ring $number
   assert_eq "$(ring $number)" "$ring" "ring of host$number"

@@ -3,6 +3,7 @@
 # and the host. Addresses of containers that exited in the meantime are freed.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
+trust_underlay
 
 mesh_up 3
 ipam_network 3 web --subnet 10.40.0.0/24 --aux-address printer=10.40.0.250

@@ -3,6 +3,7 @@
 # Long: it starts Traefik and Compose.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/catalog.sh"
+trust_underlay
 
 launch_up 3
 proxy_and_sites_up

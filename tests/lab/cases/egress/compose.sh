@@ -2,6 +2,7 @@
 # A Compose project on two hosts, whose Engines have DNS servers of their own.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/egress.sh"
+trust_underlay
 
 lab_up 2
 internet_up

@@ -3,6 +3,7 @@
 # cleanup when the container is removed.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+trust_underlay
 
 launch_up 2
 for number in 1 2; do plain $number c$number; done

@@ -9,6 +9,7 @@ on 1 sh -c "echo '$UNDERLAY.1 one.example.com' >/run/hosts && mount --bind /run/
 launch 1 --nickname vm one.example.com >/dev/null
 wait_for 10 weave 1 prime
 for number in 2 3; do launch $number --nickname vm $UNDERLAY.1 >/dev/null; done
+admit 1 2 3
 mesh_ready 3
 for number in 1 2 3; do wait_for 15 has_weave_network $number; done
 

@@ -2,6 +2,7 @@
 # `weave expose` and `weave hide`: idempotency, masquerading on and off, and restarts.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+trust_underlay
 
 # A server that responds with the client's address.
 answer='socat -t 10 TCP-LISTEN:80,fork,reuseaddr SYSTEM:"echo \$SOCAT_PEERADDR"'

@@ -3,11 +3,11 @@
 # `weave` network, status, ps, stop, relaunch and reset.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+trust_underlay
 
 lab_up 2
 assert_refused 'weave launch' weave 1 status
 output=$(launch 1 $UNDERLAY.2 2>&1)
-assert_contains "$output" 'no password is set'
 assert_contains "$output" 'docker run --net=weave'
 launch 2 $UNDERLAY.1 >/dev/null
 mesh_ready 2
@@ -41,7 +41,7 @@ assert_eq "$(setting 1 WEAVE_DNS_TTL)" 1 'the TTL'
 scenario 'status commands'
 assert_contains "$(weave 1 version)" 'daemon  3.'
 assert_contains "$(weave 1 status)" host1
-assert_contains "$(weave 1 status)" 'no password is set'
+assert_contains "$(weave 1 status)" 'generated: only paired hosts can join'
 assert_contains "$(weave 1 status connections)" established
 assert_contains "$(weave 1 ps)" "$one/12"
 assert_contains "$(weave 1 ps --json c1)" "$one/12"
@@ -112,7 +112,7 @@ assert_contains "$(on 1 timeout 60 "$WEAVE" setup)" 'is ready'
 
 mesh_ready 2
 
-scenario 'a mesh gets its first password host by host, but not by accident'
+scenario 'a host moves to a mesh with a password, but not by accident'
 assert_exit 1 'run `weave stop` before' launch 1 --password=correct-horse
 mesh_ready 2
 on 1 test ! -e /var/lib/weave/password

@@ -3,6 +3,7 @@
 # and persistence.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+trust_underlay
 
 targets() { weave "$1" status targets --json | jq -r '[.[].target] | sort | join(" ")'; }
 has_targets() { [[ $(targets "$1") == "$2" ]]; }
@@ -12,6 +13,7 @@ lab_up 3
 launch 1 $UNDERLAY.2 >/dev/null
 launch 2 >/dev/null
 launch 3 $UNDERLAY.2 >/dev/null
+admit 2 1 3
 mesh_ready 3
 for number in 1 3; do plain $number c$number; done
 one=$(weave 1 attach 10.99.1.1/24 c1)
@@ -62,6 +64,7 @@ wait_for 5 on 2 test ! -e /run/docker/plugins/weavemesh.sock
 on 2 test ! -e /run/weave/weave.sock
 launch 1 --no-discovery --ipalloc-init consensus=3 $UNDERLAY.2 >/dev/null
 launch 3 --no-discovery --ipalloc-init consensus=3 $UNDERLAY.2 >/dev/null
+admit 2 1 3
 wait_for 15 has_connections 2 2
 wait_for 8 weave 1 prime
 assert_eq "$(connections 1) $(connections 3)" '1 1' connections

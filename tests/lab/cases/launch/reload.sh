@@ -33,7 +33,7 @@ assert_eq "$(ttl)" 7 TTL
 
 scenario 'trusted subnets'
 for number in 1 2; do launch $number --trusted-subnets $UNDERLAY.0/24 >/dev/null; done
-log_contains 1 'the trusted subnets have changed'
+log_contains 1 'the encryption settings have changed'
 wait_for 20 both_use vxlan
 reaches 1 c1 "$two"
 launch 1 --trusted-subnets 192.0.2.0/24 >/dev/null

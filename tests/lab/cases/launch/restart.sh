@@ -3,6 +3,7 @@
 # interrupting traffic, and keeps settings that are not specified again.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+trust_underlay
 
 launch_up 2
 for number in 1 2; do run $number c$number weave; done
@@ -91,6 +92,7 @@ scenario 'a reset gives the host a new identity'
 d 1 rm -f c1 c3 >/dev/null
 on 1 timeout 30 "$WEAVE" reset --yes >/dev/null
 launch 1 $UNDERLAY.2 >/dev/null
+admit 2 1
 mesh_ready 2
 assert_ne "$(report 1 | jq -r .mesh.id)" "$name" 'peer IDs before and after a reset'
 launch_down

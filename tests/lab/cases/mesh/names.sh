@@ -32,7 +32,7 @@ for number in 1 2; do
 done
 
 # After `weave launch`, the daemon resolves its peer from /etc/hosts, without a name server.
-launch 2 >/dev/null
+launch 2 $UNDERLAY.1 >/dev/null
 launch 1 alpha >/dev/null
 mesh_ready 2
 weave 1 connect beta
@@ -43,7 +43,7 @@ follows_the_files 1
 launch_down
 replace 1 '/beta/d' hosts
 replace 1 's/99/98/' resolv.conf
-lab plugin 2 install
+lab plugin 2 install WEAVE_PEERS=$UNDERLAY.1
 lab plugin 1 install WEAVE_PEERS='alpha beta' WEAVE_DNS=true
 mesh_ready 2
 follows_the_files 1

@@ -7,6 +7,7 @@ assert_rejoins() { mesh_ready 4; recovers 15 has_connections 4 3; }
 
 lab_up 4
 for number in 1 2 3 4; do lab plugin $number install WEAVE_PEERS=$UNDERLAY.1; done
+admit 1 2 3 4
 mesh_ready 4
 
 lab poweroff 4

@@ -3,6 +3,7 @@
 # broadcast and multicast traffic without duplicates.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/partial_mesh.sh"
+trust_underlay
 
 chain=([1]=2 [2]='1 3' [3]='2 4' [4]=3)
 partial_mesh chain

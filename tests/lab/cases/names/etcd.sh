@@ -2,6 +2,7 @@
 # etcd forms its cluster by service name across three standalone hosts that drop all other input. The
 # Compose file has only the Compose guide's snippet, and the plugin has its default settings.
 . "$(dirname "$0")/../../lib/names.sh"
+trust_underlay
 
 compose() { # N ARGS...
   local name=${project:-store} program=$TOOLS/conda/bin/docker-compose

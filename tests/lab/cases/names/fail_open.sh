@@ -2,6 +2,7 @@
 # nginx with `resolver 127.0.0.11` follows a backend to another host. Whatever happens to the daemon,
 # Docker's own names resolve again within seconds, also from nginx's fixed source port. Nothing is left behind.
 . "$(dirname "$0")/../../lib/names.sh"
+trust_underlay
 
 mesh_up 2
 serve_external_names

@@ -2,6 +2,7 @@
 # Hosts are partitioned, killed and restarted under 200 queries per second. Once the mesh detects a
 # failure, answers omit the unreachable addresses until the host returns.
 . "$(dirname "$0")/../../lib/names.sh"
+trust_underlay
 
 dns_up 3
 local_network 3 web 10.40

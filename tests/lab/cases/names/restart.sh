@@ -2,6 +2,7 @@
 # While a daemon restarts, the other hosts keep its names. The queries on its own host wait for it,
 # instead of going to Docker and from there to the upstream server.
 . "$(dirname "$0")/../../lib/names.sh"
+trust_underlay
 
 mesh_up 2
 serve_external_names

@@ -3,6 +3,7 @@
 # addresses and neighbour entries. Containers cannot reach the mesh ports, and VXLAN is accepted
 # only from peers.
 . "$(dirname "$0")/../../lib/hosts.sh"
+trust_underlay
 
 mesh_up 2
 local_network 2 red 10.40

@@ -4,6 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/machine.sh"
 
+trust_underlay
 mesh_up 3
 local_network 3 web 10.40
 machine_moves

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The container MTU follows the underlay MTU, fits through it, and can be set per network.
 . "$(dirname "$0")/../../lib/hosts.sh"
+trust_underlay
 
 # Outer Ethernet is not part of an MTU: IP 20, UDP 8, VXLAN 8 and the inner Ethernet header 14.
 overhead=50
@@ -21,12 +22,12 @@ for underlay in 1400 1500 9000; do
   transfer 1 c1 "$there" -n 50M >/dev/null
 done
 
-# Users often specify the underlay MTU. It is reduced by the VXLAN overhead, and other networks are
+# Users often specify the underlay MTU. It is reduced by the overhead of the tunnel, and other networks are
 # unaffected.
 local_network 2 large 10.42 --opt com.docker.network.driver.mtu=9000
 for number in 1 2; do run $number "l$number" large; done
-assert_eq "$(d 1 exec l1 cat "/sys/class/net/$(interface 1 l1 "$(address 1 l1 large)")/mtu")" 8950 'clamped MTU'
-reaches_with_mtu 1 l1 "$(address 2 l2 large)" 8950
+assert_eq "$(d 1 exec l1 cat "/sys/class/net/$(interface 1 l1 "$(address 1 l1 large)")/mtu")" 8918 'clamped MTU'
+reaches_with_mtu 1 l1 "$(address 2 l2 large)" 8918
 wait_for 20 uses_transport 1 2 vxlan
 stays 5 uses_transport 1 2 vxlan
 

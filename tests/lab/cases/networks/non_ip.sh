@@ -2,6 +2,7 @@
 # Non-IP frames cross hosts, as broadcast and unicast, and stay within their network.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
+trust_underlay
 mesh_up 2
 local_network 2 red 10.40
 local_network 2 blue 10.41

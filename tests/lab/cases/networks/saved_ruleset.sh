@@ -4,6 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/firewalls.sh"
+trust_underlay
 
 nft13() { on 1 chroot "$FIREWALLS" nft "$@"; }
 reload() { on 1 sh -c 'chroot "$0" nft -f /run/saved.nft' "$FIREWALLS"; }

@@ -2,6 +2,7 @@
 # The plugin can be enabled despite missing resources. It reports each problem and recovers
 # automatically when possible.
 . "$(dirname "$0")/../../lib/hosts.sh"
+trust_underlay
 template=image
 
 lab_up 3
@@ -13,7 +14,7 @@ on 1 socat TCP4-LISTEN:6782,bind=127.0.0.1,fork - >/dev/null 2>&1 &
 listening() { [[ $(on 1 ss -Hlntu | awk '{print $1, $5, ""}' | sort -u | grep -cE ':678[234] ') == 3 ]]; }
 wait_for 5 listening
 lab plugin 1 create
-lab plugin 1 set WEAVE_PEERS="$UNDERLAY.200 no.such.host"
+lab plugin 1 set WEAVE_PEERS="$UNDERLAY.200 no.such.host" "WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24"
 within 3 lab plugin 1 enable
 wait_for 5 weave 1 status
 shown=$(weave 1 status)
@@ -22,6 +23,7 @@ assert_contains "$shown" 6783
 # UDP 6784 remains in use.
 on 1 pkill -f TCP4-LISTEN
 lab plugin 2 install WEAVE_PEERS=$UNDERLAY.1
+admit 1 2
 wait_for 20 has_connections 1 1
 # None of host1's own peers has answered, so it has chosen no network for plaintext yet.
 weave 1 connect $UNDERLAY.2

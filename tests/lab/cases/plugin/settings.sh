@@ -10,10 +10,10 @@ lab plugin 2 install WEAVE_PEERS=$UNDERLAY.1 WEAVE_NICKNAME=two
 
 wait_for 5 weave 1 status
 shown=$(weave 1 status)
-for word in WEAVE_PEERS bad:host:name WEAVE_MTU 12 WEAVE_PORT 70000 WEAVE_SCOPE galactic IPALLOC_RANGE 10.32.0.0/33 \
-  WEAVE_CONN_LIMIT LOG_LEVEL loud WEAVE_HOST nowhere --no-such-flag; do
+for word in WEAVE_PEERS WEAVE_MTU WEAVE_PORT WEAVE_SCOPE IPALLOC_RANGE WEAVE_CONN_LIMIT LOG_LEVEL WEAVE_HOST --no-such-flag; do
   assert_contains "$shown" "$word"
 done
+assert_omits 'bad:host|galactic|loud|nowhere' report 1
 # Valid settings take effect.
 wait_for 15 has_connections 1 1
 assert_contains "$(weave 2 status)" one

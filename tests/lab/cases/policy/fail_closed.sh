@@ -3,6 +3,7 @@
 # restarts it. Neither an image nor a reused address grants access.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
+trust_underlay
 
 mesh_up 2
 for number in 1 2; do network $number web --subnet 10.40.0.0/16; done

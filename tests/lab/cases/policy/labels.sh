@@ -3,6 +3,7 @@
 # the tunnel. Hosts without policy have no rules.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
+trust_underlay
 export COMPARE_TRACE=1
 
 mesh_up 2
@@ -121,7 +122,7 @@ assert_exit 2 'running on this host' weave 2 trace db api
 
 for number in 1 2; do
   lab plugin $number disable -f
-  lab plugin $number set WEAVE_PASSWORD=secret
+  lab plugin $number set WEAVE_TRUSTED_SUBNETS=
   lab plugin $number enable
 done
 wait_for 20 uses_transport 1 2 tunnel

@@ -5,6 +5,7 @@
 . "$LIB/listing.sh"
 . "$LIB/policy.sh"
 . "$LIB/publish.sh"
+trust_underlay
 template=plugin
 
 # The listings are those for one Engine. The oldest also fails to set the fixed MAC addresses.

@@ -3,6 +3,7 @@
 # else a container with one interface can do. Host 1 does not have the network.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
+trust_underlay
 
 launch_up 3 --publish-ports 443,53/udp,81-91
 outside_up

@@ -3,6 +3,7 @@
 # cache lacks the latest records, and those that a restarting peer has yet to publish again.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
+trust_underlay
 
 # There, the daemon's NAT chains for IPv6 are the only ones.
 prefer_engine 20.10

@@ -4,6 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 
+trust_underlay
 launch_up 2 --publish-ports 70-74,80-82,83/udp
 outside_up
 local_network 2 web 10.40

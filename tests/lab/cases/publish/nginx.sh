@@ -22,6 +22,7 @@ for number in 2 3; do
   nginx_image $number
   on $number sh -c "echo $UNDERLAY.1 host1 >>/etc/hosts"
 done
+on 1 sh -c "echo $UNDERLAY.2 host2 >>/etc/hosts"
 
 # The other hosts cannot connect to host 3. The client can, as if it were in the same home.
 router sh -ec 'ip link set host3 nomaster; ip address add 10.9.0.1/24 dev host3'
@@ -31,7 +32,12 @@ router nft 'add table ip home
   add chain ip home in { type filter hook forward priority 0; }; add rule ip home in iif br0 oif host3 ct state new drop'
 
 # Debian 12 has Compose 1, which is a separate command and does not set the variable.
-typed() { on "$1" bash -c "cd '$WORK/examples'; PATH='$BUNDLE/rootfs':\$PATH; ${2/docker compose/COMPOSE_PROJECT_NAME=site docker-compose}"; }
+typed() { # N COMMAND
+  local command=${2/docker compose/COMPOSE_PROJECT_NAME=site docker-compose}
+  # A host cannot enter another.
+  [[ $command != *'$(ssh '* ]] || command=${command/'$(ssh host1 weave password)'/$(weave 1 password)}
+  on "$1" bash -c "cd '$WORK/examples'; PATH='$BUNDLE/rootfs':\$PATH; $command"
+}
 
 readme_follow 'Publish nginx on every host'
 for address in $UNDERLAY.1 $UNDERLAY.2 $HOME_ADDRESS; do wait_for 30 is_logged $address 3; done

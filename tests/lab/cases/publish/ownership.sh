@@ -2,6 +2,7 @@
 # A port stays with its service and leads to no other, while containers and hosts come and go.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
+trust_underlay
 
 launch_up 3 --publish-ports 80,81
 outside_up

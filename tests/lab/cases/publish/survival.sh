@@ -3,6 +3,7 @@
 # other programs have interfered.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
+trust_underlay
 
 launch_up 3 --publish-ports 80,80/udp,81
 outside_up

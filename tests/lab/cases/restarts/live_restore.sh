@@ -2,6 +2,7 @@
 # With live-restore, containers keep their connectivity when the engine is stopped or killed, and
 # their endpoints can be removed afterwards.
 . "$(dirname "$0")/../../lib/hosts.sh"
+trust_underlay
 
 lab_up 3
 lab dockerd 1 restart --live-restore

@@ -32,6 +32,7 @@ for restore in 'tar -C /var/lib -xf /run/backup.tar' true; do
   weave 1 stop
   on 1 sh -c "rm -rf /var/lib/weave && $restore"
   launch 1 $(peer_list 2) >/dev/null
+  [[ $restore != true ]] || admit 2 1
   wait_for 10 knows_idle_network
 
   wait_for 10 reaches 1 c1 "$remote"

@@ -3,6 +3,7 @@
 # has failed to restart is named. A slow-starting container keeps its interface while other
 # containers start and exit.
 . "$(dirname "$0")/../../lib/hosts.sh"
+trust_underlay
 
 mesh_up 2
 slow_runtime 2 36

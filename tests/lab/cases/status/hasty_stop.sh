@@ -5,6 +5,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/outages.sh"
+trust_underlay
 
 launch_up 4
 for number in 2 3; do run $number "app$number" weave --restart always; done

@@ -20,7 +20,7 @@ replica 4 worker
 wait_for 20 has_row 1 'shop/web 2/2 host1, host3 -'
 wait_for 20 has_row 1 'shop/db 1/1 host2 -'
 wait_for 20 has_row 1 'shop/worker 1/1 host4 -'
-wait_for 20 has_row 1 'host2 direct, VXLAN .* %'
+wait_for 20 has_row 1 'host2 direct, encrypted .* %'
 wait_for 20 is_quiet 1 2 3 4
 assert_report_matches_schema 1
 

@@ -2,6 +2,7 @@
 # Engines join a swarm after the plugin was installed. New networks get swarm scope, and containers
 # on existing local networks stay connected.
 . "$(dirname "$0")/../../lib/hosts.sh"
+trust_underlay
 
 # Docker queries the scope shortly after the plugin is back.
 makes_network() { # N SCOPE NAME [ARGS...]

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Without a password, the transport falls back from VXLAN to the tunnel and then to a relay as ports
+# On a trusted subnet, the transport falls back from VXLAN to the tunnel and then to a relay as ports
 # are blocked, and recovers afterwards. Each change appears in the status and the log.
 . "$(dirname "$0")/../../lib/hosts.sh"
+trust_underlay
 
 mesh_up 3
 local_network 3 web 10.40
@@ -37,7 +38,7 @@ seen=([1]=0 [2]=0)
 
 wait_for 10 both_use_transport vxlan
 wait_for 5 reaches 1 c1 "$there"
-wait_for 5 logged vxlan 'the addresses are private and UDP 6784 is open'
+wait_for 5 logged vxlan 'both hosts trust the subnet'
 assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
 
 changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
@@ -65,13 +66,13 @@ d 2 exec -d c2 iperf3 -s
 wait_for 5 d 1 exec c1 iperf3 -c "$there" -n 1K
 transfer 1 c1 "$there" -n 20M >/dev/null
 
-changes 15 vxlan 'the addresses are private and UDP 6784 is open' unblock 1
+changes 15 vxlan 'both hosts trust the subnet' unblock 1
 assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
 
 # If only one direction is blocked, both hosts switch.
 changes 8 tunnel 'no response on UDP 6784' block_in 1 6784
 assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
 reaches 2 c2 "$(address 1 c1 web)"
-changes 15 vxlan 'the addresses are private and UDP 6784 is open' unblock 1
+changes 15 vxlan 'both hosts trust the subnet' unblock 1
 # Host 3 still uses VXLAN.
 for number in 1 2; do wait_for 5 uses_transport 3 $number vxlan; done

@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
-for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
+for settings in WEAVE_TRUSTED_SUBNETS=192.0.2.0/24 ''; do
   for host in middle a b; do place $host; done
   cable a eth0 192.0.2.2/25 middle a 192.0.2.1/25
   cable b eth0 192.0.2.130/25 middle b 192.0.2.129/25

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Two hosts behind NATs discover each other through a public host and connect directly. With
-# symmetric NAT, the public host relays.
+# Two hosts behind NATs discover each other through a public host, which admits them, and connect
+# directly. With symmetric NAT, the public host relays.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
+
+is_waiting() { daemon c status hosts | matches -E "^$1 .* weave connect "; } # HOST
 
 behind_nats() { # KIND-OF-MASQUERADING
   place middle
@@ -11,7 +13,11 @@ behind_nats() { # KIND-OF-MASQUERADING
   behind_nat a 1 "$1"
   behind_nat b 2 "$1"
   bridged a b c
-  daemons 'a b c' 198.51.100.3
+  daemons 'a b c' 198.51.100.3 WEAVE_TRUSTED_SUBNETS=10.0.0.0/8
+  for host in a b; do
+    wait_for 20 is_waiting $host
+    daemon c connect "$(daemon $host report -f '{{.mesh.id}}')" >/dev/null
+  done
   expose a 10.40.0.1/16
   expose b 10.40.0.2/16
 }

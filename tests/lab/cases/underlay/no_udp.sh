@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# While UDP is blocked, the tunnel falls back to TCP, with and without a password.
+# While UDP is blocked, the tunnel falls back to TCP, on a trusted subnet too.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
 drop_udp() { in_place middle nft 'add table bridge t; add chain bridge t f { type filter hook forward priority 0; }; add rule bridge t f ip protocol udp drop'; }
 
-for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
+for settings in WEAVE_TRUSTED_SUBNETS=100.64.0.0/24 ''; do
   two_hosts
   bridged a b
   drop_udp
@@ -16,7 +16,7 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   wait_for 20 takes b 'tunnel UDP is blocked; the tunnel uses TCP 6783'
   assert_traffic_passes 10.40.0.2
   in_place middle nft delete table bridge t
-  if [[ -z $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel the subnet is not trusted'; fi
+  if [[ -n $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel the subnet is not trusted'; fi
   # A stream survives UDP being blocked again.
   in_place a timeout 180 iperf3 -c 10.40.0.2 -b 50M -t 40 --json >"$STATE/stream" &
   stream=$!

@@ -5,6 +5,7 @@
 . "$LIB/launch.sh"
 . "$LIB/vpn.sh"
 . "$LIB/sites.sh"
+export WEAVE_TRUSTED_SUBNETS=10.0.0.0/16
 
 assert_detour() {
   wait_for 30 has_warning 1 path-off-network 'so traffic is encrypted'

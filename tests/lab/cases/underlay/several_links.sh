@@ -4,6 +4,7 @@
 . "$LIB/launch.sh"
 . "$LIB/vpn.sh"
 . "$LIB/sites.sh"
+export WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24,10.0.0.0/8
 
 dropped() { on "$1" nft list table ip weave-underlay | grep -o 'packets [0-9]*'; } # N
 assert_nothing_dropped() {

@@ -3,7 +3,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
-for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
+for settings in WEAVE_TRUSTED_SUBNETS=100.64.0.0/24 ''; do
   two_hosts
   for host in a b; do
     in_place $host ip link set eth0 mtu 1280

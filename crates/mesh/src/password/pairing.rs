@@ -1,0 +1,233 @@
+//! Decides which hosts may be given a generated key (`docs/development/protocol.md`, "Pairing").
+//!
+//! A standalone host without a password generates a key. Two hosts whose keys differ *pair* if each
+//! has invited the other: they exchange their keys in the handshake, and both continue with the
+//! senior one.
+//!
+//! An invitation is for an identity. A host invites the first identity that it finds at each of
+//! its targets, those that other members have invited, and the members themselves. A new key
+//! therefore spreads through a mesh by further pairings, even to hosts that are offline now.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use weave_common::types::PeerId;
+
+use super::{Fingerprint, PasswordKey};
+use crate::{Key, Kind, Refusal, codec};
+
+/// Format version of [`Kind::PAIRING`] records.
+const FORMAT: u8 = 1;
+
+/// Maximum number of characters of a waiting host's name: Linux's `HOST_NAME_MAX`.
+const MAX_NICKNAME_LEN: usize = 64;
+
+/// The part of pairing that must survive a restart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pairing {
+    /// The key of the mesh that this host has founded, or last had a session with.
+    key: PasswordKey,
+    /// The keys that this host has given up for a senior one. Its settings may still have one.
+    former: BTreeSet<Fingerprint>,
+    /// The peers that have shared a generated key with this host.
+    members: BTreeSet<PeerId>,
+    /// The targets at which a host has answered, each with that host until it is a member.
+    contacts: BTreeMap<String, Option<PeerId>>,
+}
+
+/// What a handshake needs in order to pair.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Invitations {
+    pub(crate) peers: BTreeSet<PeerId>,
+    pub(crate) offer: Offer,
+}
+
+/// The first message of pairing, which either side may send to a stranger.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Greeting {
+    /// Whether the sender has invited the receiver. If not, the other fields are empty.
+    pub(crate) is_invited: bool,
+    /// Whether the sender's key comes from a rotation.
+    pub(crate) is_rotated: bool,
+    pub(crate) nickname: String,
+}
+
+/// A host's key, which it sends only if the invitation is mutual.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    pub(crate) key: PasswordKey,
+    /// Whether other hosts have the key too.
+    pub(crate) is_shared: bool,
+}
+
+/// A host that has named this mesh, which has not invited it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct WaitingHost {
+    /// The host's identity, which it has proved.
+    pub id: PeerId,
+    /// The name that it claims. Characters that a host name cannot have are replaced with `?`.
+    pub nickname: String,
+    /// The address from which it connects.
+    pub address: IpAddr,
+}
+
+/// The value of a [`Kind::PAIRING`] record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PairingInfo {
+    /// The hosts that the owner has invited, and that are not members yet.
+    pub(crate) invited: BTreeSet<PeerId>,
+    /// The hosts that are waiting at the owner.
+    pub(crate) waiting: Vec<WaitingHost>,
+}
+
+impl Pairing {
+    /// Founds a mesh with a [generated](PasswordKey::generate) key. `members` need no invitation.
+    pub fn new(key: PasswordKey, members: BTreeSet<PeerId>) -> Self {
+        Self {
+            key,
+            former: BTreeSet::new(),
+            members,
+            contacts: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the key to use if the settings have no password.
+    pub fn key(&self) -> &PasswordKey {
+        &self.key
+    }
+
+    /// Returns whether this host has given up `key` for a senior one.
+    pub(crate) fn has_given_up(&self, key: &PasswordKey) -> bool {
+        self.former.contains(&key.fingerprint())
+    }
+
+    pub(crate) fn members(&self) -> &BTreeSet<PeerId> {
+        &self.members
+    }
+
+    /// Returns whether a host has answered at `target`.
+    pub(crate) fn has_contacted(&self, target: &str) -> bool {
+        self.contacts.contains_key(target)
+    }
+
+    /// Returns the host that first answered at `target`, unless it has become a member since.
+    pub(crate) fn invited_at(&self, target: &str) -> Option<PeerId> {
+        *self.contacts.get(target)?
+    }
+
+    /// Invites `peer`, provided that it is the first host to answer at `target`.
+    pub(crate) fn add_contact(&mut self, target: String, peer: PeerId) {
+        let invited = (!self.members.contains(&peer)).then_some(peer);
+        self.contacts.entry(target).or_insert(invited);
+    }
+
+    /// Makes the next host that answers at `target` count as the first.
+    pub(crate) fn remove_contact(&mut self, target: &str) {
+        self.contacts.remove(target);
+    }
+
+    /// Adds members. That uses up their invitations, so none outlasts a removal.
+    pub(crate) fn add_members(&mut self, peers: impl IntoIterator<Item = PeerId>) {
+        self.members.extend(peers);
+        for invited in self.contacts.values_mut() {
+            invited.take_if(|peer| self.members.contains(peer));
+        }
+    }
+
+    pub(crate) fn retain_members(&mut self, keep: impl FnMut(&PeerId) -> bool) {
+        self.members.retain(keep);
+    }
+
+    /// Continues with a senior key, or with that of a rotation. The members stay.
+    pub(crate) fn replace_key(&mut self, key: PasswordKey) {
+        if key != self.key {
+            self.former.insert(self.key.fingerprint());
+            self.former.remove(&key.fingerprint());
+            self.key = key;
+        }
+    }
+
+    /// Notes a session in the mesh of `key`. If that is another mesh, the operator has moved this
+    /// host, and it must not lead its previous members there.
+    pub(crate) fn join(&mut self, key: &PasswordKey) {
+        if *key == self.key {
+            return;
+        }
+        if !self.members.is_empty() {
+            self.contacts.values_mut().for_each(|peer| *peer = None);
+        }
+        self.key = key.clone();
+        self.former.clear();
+        self.members.clear();
+    }
+}
+
+impl Invitations {
+    /// Returns the greeting for `peer` from a host with this nickname.
+    pub fn greet(&self, peer: PeerId, nickname: &str) -> Greeting {
+        let is_invited = self.peers.contains(&peer);
+        Greeting {
+            is_invited,
+            is_rotated: is_invited && self.offer.key.is_rotated(),
+            nickname: String::from(if is_invited { nickname } else { "" }),
+        }
+    }
+
+    /// Returns the offer to send in reply to the greeting of `peer`.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless each host has invited the other, and one of them can give up its key.
+    pub fn answer(&self, peer: PeerId, theirs: &Greeting) -> Result<&Offer, Refusal> {
+        match (self.peers.contains(&peer), theirs.is_invited) {
+            // Giving up a rotated key would undo the removals that go with it.
+            (true, true) if theirs.is_rotated && self.offer.key.is_rotated() => {
+                Err(Refusal::PasswordMismatch)
+            }
+            (true, true) => Ok(&self.offer),
+            (true, false) => Err(Refusal::WaitingHere),
+            (false, true) => Err(Refusal::WaitingThere {
+                nickname: sanitise(&theirs.nickname),
+            }),
+            (false, false) => Err(Refusal::Stranger),
+        }
+    }
+}
+
+impl Offer {
+    /// Returns whether a host with this offer must take the key of `other`.
+    pub(crate) fn yields_to(&self, other: &Self) -> bool {
+        other.key.is_generated() && !self.key.is_rotated() && other.rank() < self.rank()
+    }
+
+    /// Orders offers by seniority, so that a newcomer does not change the key of a whole mesh.
+    fn rank(&self) -> (bool, bool, &[u8; 32]) {
+        (!self.key.is_rotated(), !self.is_shared, &self.key.0)
+    }
+}
+
+impl PairingInfo {
+    pub(crate) fn key() -> Key {
+        Key::new(Kind::PAIRING, Bytes::new())
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        codec::encode(FORMAT, self)
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
+        codec::decode(FORMAT, value).ok()
+    }
+}
+
+/// Makes a stranger's name safe to show in a terminal, on a page and next to a command.
+fn sanitise(nickname: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let characters = nickname.chars().take(MAX_NICKNAME_LEN);
+    characters
+        .map(|c| if is_plain(c) { c } else { '?' })
+        .collect()
+}

@@ -1,0 +1,302 @@
+//! Keeps the invitations up to date, and applies the result of [pairing](crate::password::pairing).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use tracing::info;
+use weave_common::types::PeerId;
+
+use super::{Action, CloseCause, ConnId, MeshState};
+use crate::password::pairing::{Invitations, Offer, Pairing, PairingInfo};
+use crate::password::{Keyring, Passwords};
+use crate::waiting::MAX_WAITING;
+use crate::{DialOutcome, Refusal, TargetStatus, WaitingHost};
+
+impl MeshState {
+    /// Sets the pairing state from disk. Call this before the first session.
+    pub fn handle_pairing(&mut self, pairing: Pairing) {
+        self.pairing = Some(pairing);
+    }
+
+    /// Returns what a handshake needs in order to pair, or `None` if this host does not pair now.
+    pub fn invitations(&self) -> Option<Invitations> {
+        let pairing = self.active_pairing()?;
+        let passwords = self.members.roster.passwords();
+
+        // Until the keyring arrives, this host cannot tell which hosts the key is meant to exclude.
+        let lacks_keyring = pairing.key().is_rotated() != passwords.keyring.is_some();
+        if lacks_keyring || self.closed_membership().is_some() {
+            return None;
+        }
+
+        let mut peers = pairing.members() | &self.own_invitations();
+        for info in self.pairing_records() {
+            peers.extend(&info.invited);
+        }
+        let offer = Offer {
+            key: pairing.key().clone(),
+            is_shared: !pairing.members().is_empty() || passwords.configured.is_some(),
+        };
+        Some(Invitations { peers, offer })
+    }
+
+    /// Handles a handshake that ended without a session after `peer` had proved its identity.
+    pub fn handle_handshake_failed(
+        &mut self,
+        conn: ConnId,
+        remote: SocketAddr,
+        peer: PeerId,
+        refusal: &Refusal,
+        now: Instant,
+    ) {
+        // The source address of an inbound connection does not show who listens there.
+        let was_dialled = self.dialer.is_attempt(conn);
+        self.handle_dial_failed(conn, remote, refusal, now);
+        let is_first_contact = was_dialled && self.add_contact(remote, peer, now);
+
+        match refusal {
+            Refusal::Paired(theirs) => {
+                self.handle_offer(peer, theirs, now);
+                if was_dialled {
+                    self.dialer.dial_afresh(remote, now);
+                }
+            }
+            // This handshake began before the invitation.
+            Refusal::WaitingThere { .. } | Refusal::Stranger if is_first_contact => {
+                self.dialer.dial_afresh(remote, now);
+            }
+            Refusal::WaitingThere { nickname } => {
+                let host = WaitingHost {
+                    id: peer,
+                    nickname: nickname.clone(),
+                    address: remote.ip(),
+                };
+                self.waiting.insert(host, now);
+                self.dial_early(now);
+                self.handle_refusal(peer, refusal, now);
+            }
+            _ => self.handle_refusal(peer, refusal, now),
+        }
+    }
+
+    /// Invites the next host that answers at `target`, whichever has answered there before.
+    pub fn trust_again(&mut self, target: &str, now: Instant) {
+        self.edit_pairing(|pairing| pairing.remove_contact(target));
+        self.update_pairing(now);
+
+        let found = self
+            .listed_targets()
+            .find(|listed| listed.target == target)
+            .cloned();
+        for address in found.into_iter().flat_map(|target| target.addresses) {
+            self.dialer.dial_afresh(address, now);
+        }
+    }
+
+    /// Returns the hosts that are waiting at any member, starting with those at this one.
+    pub(super) fn waiting_hosts(&self, now: Instant) -> Vec<WaitingHost> {
+        let Some(invitations) = self.invitations() else {
+            return Vec::new();
+        };
+
+        let mut seen = invitations.peers;
+        let elsewhere = self.pairing_records().flat_map(|info| &info.waiting);
+        let all = self.waiting.list(now).chain(elsewhere);
+        all.filter(|host| seen.insert(host.id))
+            .take(MAX_WAITING)
+            .cloned()
+            .collect()
+    }
+
+    /// Notes a session, which shows that the current key is that of a mesh.
+    pub(super) fn handle_key_confirmed(&mut self, now: Instant) {
+        if let Some(key) = self.members.roster.passwords().current().cloned() {
+            self.edit_pairing(|pairing| pairing.join(&key));
+        }
+        self.update_pairing(now);
+    }
+
+    /// Continues with the key of a rotation, which only the members that it lists may be given.
+    pub(super) fn handle_rotated(&mut self, keyring: &Keyring) {
+        let is_listed = keyring.lists(self.config.id);
+        self.edit_pairing(|pairing| {
+            // A host that was admitted after the rotation may bring members of its own.
+            if is_listed || pairing.key() != keyring.key() {
+                pairing.retain_members(|peer| keyring.lists(*peer));
+            }
+            pairing.replace_key(keyring.key().clone());
+        });
+    }
+
+    /// Applies another host's [`Kind::PAIRING`](crate::Kind::PAIRING) record, or its deletion.
+    pub(super) fn handle_pairing_record(&mut self, owner: PeerId, value: Option<&[u8]>) {
+        match value.and_then(PairingInfo::decode) {
+            Some(info) => self.pairing_records.insert(owner, info),
+            None => self.pairing_records.remove(&owner),
+        };
+    }
+
+    /// Records the current members and the targets that lead to them, and publishes the rest.
+    pub(super) fn update_pairing(&mut self, now: Instant) {
+        let mut connected = BTreeSet::from_iter(self.peers.reachable().keys().copied());
+        connected.extend(self.sessions.active().keys());
+        connected.retain(|peer| self.members.admits(*peer));
+
+        // A target that is never dialled must not stay open for the next machine at its address.
+        let outcomes = self.dialer.outcomes(|peer| connected.contains(&peer));
+        let mut contacts = BTreeMap::new();
+        for target in self.listed_targets() {
+            let found = target
+                .addresses
+                .iter()
+                .find_map(|at| match outcomes.get(at) {
+                    Some(DialOutcome::Reachable(peer)) => Some(*peer),
+                    _ => None,
+                });
+            if let Some(peer) = found.or(target.target.parse().ok()) {
+                contacts.insert(target.target.clone(), peer);
+            }
+        }
+
+        let is_active = self.active_pairing().is_some();
+        self.edit_pairing(|pairing| {
+            if is_active {
+                pairing.add_members(connected);
+            }
+            for (target, peer) in contacts {
+                pairing.add_contact(target, peer);
+            }
+        });
+        self.publish_pairing(now);
+    }
+
+    /// Changes the pairing state, and has it stored if that makes a difference.
+    pub(super) fn edit_pairing(&mut self, edit: impl FnOnce(&mut Pairing)) {
+        let Some(pairing) = &mut self.pairing else {
+            return;
+        };
+        let before = pairing.clone();
+        edit(pairing);
+        if *pairing != before {
+            self.actions.push(Action::Pairing(pairing.clone()));
+        }
+    }
+
+    /// Returns the pairing state if its key is a generated one, and in use.
+    fn active_pairing(&self) -> Option<&Pairing> {
+        let current = self.members.roster.passwords().current()?;
+        let pairing = self.pairing.as_ref()?;
+        (pairing.key() == current && current.is_generated()).then_some(pairing)
+    }
+
+    /// Returns the targets that the operator has named.
+    fn listed_targets(&self) -> impl Iterator<Item = &TargetStatus> {
+        let targets = self.dialer.targets().iter();
+        targets.filter(|target| target.source != TargetStatus::SWARM)
+    }
+
+    /// Returns the hosts that this one has invited and still names, and that are not members yet.
+    fn own_invitations(&self) -> BTreeSet<PeerId> {
+        let Some(pairing) = &self.pairing else {
+            return BTreeSet::new();
+        };
+        let targets = self.listed_targets();
+        targets
+            .filter_map(|target| pairing.invited_at(&target.target))
+            .collect()
+    }
+
+    /// Returns the records of the reachable members. Those of others may have been withdrawn.
+    fn pairing_records(&self) -> impl Iterator<Item = &PairingInfo> {
+        let records = self.pairing_records.iter();
+        records
+            .filter(|(owner, _)| {
+                self.members.admits(**owner) && self.peers.reachable().contains_key(*owner)
+            })
+            .map(|(_, info)| info)
+    }
+
+    /// Returns the listed targets at which no host has answered yet.
+    fn unanswered_targets(&self) -> impl Iterator<Item = &TargetStatus> {
+        self.listed_targets().filter(|target| {
+            let pairing = self.pairing.as_ref();
+            pairing.is_some_and(|pairing| !pairing.has_contacted(&target.target))
+        })
+    }
+
+    /// Notes that `peer` has answered at `address`. Returns whether that invites it.
+    fn add_contact(&mut self, address: SocketAddr, peer: PeerId, now: Instant) -> bool {
+        let mut targets = Vec::new();
+        for target in self.unanswered_targets() {
+            if target.addresses.contains(&address) && peer != self.config.id {
+                targets.push(target.target.clone());
+            }
+        }
+        if targets.is_empty() {
+            return false;
+        }
+
+        self.edit_pairing(|pairing| {
+            for target in targets {
+                pairing.add_contact(target, peer);
+            }
+        });
+        self.publish_pairing(now);
+        true
+    }
+
+    /// Skips the backoff of the targets that have not answered, since a caller may be one of them.
+    fn dial_early(&mut self, now: Instant) {
+        let targets = self.unanswered_targets();
+        let addresses = Vec::from_iter(targets.flat_map(|target| target.addresses.clone()));
+        if !addresses.is_empty() && self.early_dials.try_acquire(now) {
+            for address in addresses {
+                self.dialer.dial_now(address, now);
+            }
+        }
+    }
+
+    /// Makes `peer` a member, and takes its key if that is the senior one.
+    fn handle_offer(&mut self, peer: PeerId, theirs: &Offer, now: Instant) {
+        // The invitation may have been withdrawn during the handshake.
+        let Some(ours) = self.invitations().filter(|ours| ours.peers.contains(&peer)) else {
+            return;
+        };
+        let yields = ours.offer.yields_to(theirs);
+        info!(%peer, takes_key = yields, "paired with a host");
+
+        self.update_pairing(now);
+        self.edit_pairing(|pairing| pairing.add_members([peer]));
+        if yields {
+            let roster = &mut self.members.roster;
+            roster.set_passwords(Passwords {
+                stored: Some(theirs.key.clone()),
+                ..roster.passwords().clone()
+            });
+            self.edit_pairing(|pairing| pairing.replace_key(theirs.key.clone()));
+
+            // Each neighbour gets the key when it pairs again.
+            let sessions: Vec<_> = self.sessions.iter().map(|(conn, _)| conn).collect();
+            for conn in sessions {
+                let reason = "this host has taken the key of another mesh";
+                self.disconnect(conn, reason, CloseCause::Deliberate, now);
+            }
+            self.dialer.reset_backoff(now);
+        }
+        self.publish_pairing(now);
+    }
+
+    fn publish_pairing(&mut self, now: Instant) {
+        let mut info = PairingInfo::default();
+        if let Some(pairing) = self.active_pairing() {
+            info.invited = self.own_invitations();
+            info.waiting.extend(self.waiting.list(now).cloned());
+            info.waiting
+                .retain(|host| !pairing.members().contains(&host.id));
+        }
+
+        let value = (info != PairingInfo::default()).then(|| info.encode());
+        self.publish_own(PairingInfo::key(), value, now);
+    }
+}
