@@ -620,7 +620,6 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
         targets: overrides.by_source(&settings.peers),
         resolver: Resolver::new(paths.clone()),
         cache: Some(paths.run().join("weave/peer-records")),
-        ..MeshConfig::default()
     };
     Mesh::start(config, Some(context.store.clone()))
 }

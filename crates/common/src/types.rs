@@ -454,7 +454,7 @@ impl fmt::Display for SegmentId {
 }
 
 /// The character with which some editors begin a text file.
-pub const BYTE_ORDER_MARK: char = '\u{feff}';
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// A password or key. Redacted in `Debug` output and zeroed on drop.
 #[derive(
