@@ -39,7 +39,7 @@ docker_state() {
 }
 
 typed() { # N COMMAND
-  local command=${2/host1 host2/127.0.0.1}
+  local command=${2/launch host[12]/launch 127.0.0.1}
   command=${command/ nginx:alpine/ weave-readme-nginx}
   command=${command/ alpine / weave-readme-alpine }
   (cd "$REPO" && BINARY=$WORK/weave timeout 900 bash -c "$command") || record_abort $? "host$1" "$command"
