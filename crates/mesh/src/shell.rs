@@ -803,7 +803,9 @@ fn select_passwords(
     trust: Option<&mut Trust>,
 ) -> Passwords {
     let is_chosen = |keys: &PasswordKeys| !keys.normalised.is_generated();
-    if *swarm != Swarm::None && !configured.as_ref().is_some_and(is_chosen) {
+    let has_password = configured.as_ref().is_some_and(is_chosen)
+        || trust.as_deref().is_some_and(Trust::has_chosen_password);
+    if *swarm != Swarm::None && !has_password {
         return Passwords::default();
     }
 

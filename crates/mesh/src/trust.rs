@@ -104,6 +104,14 @@ impl Trust {
         }
     }
 
+    /// Returns whether `weave password --change` has given a paired mesh a password. No host has that
+    /// in its settings.
+    pub(super) fn has_chosen_password(&self) -> bool {
+        let pairing = self.pairing.as_ref();
+        let keyring = pairing.and_then(|pairing| self.keyring_of(pairing.key()));
+        keyring.is_some_and(|keyring| keyring.has_replaced_generated_key())
+    }
+
     /// Returns whether the previous instance used `key`, or a keyring in its place.
     fn is_in_use(&self, key: &PasswordKey) -> bool {
         let credential = Credential::Password(key.fingerprint());

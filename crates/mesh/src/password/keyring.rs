@@ -224,6 +224,11 @@ impl Keyring {
         &self.origin
     }
 
+    /// Returns whether a chosen password has replaced a generated key.
+    pub(crate) fn has_replaced_generated_key(&self) -> bool {
+        self.origin.is_generated() && !self.key().is_generated()
+    }
+
     /// Returns the value with which `peer` shows that it has the latest rotation. The value is
     /// useless to any other peer.
     pub(crate) fn proof_for(&self, peer: PeerId) -> [u8; 32] {
