@@ -212,6 +212,28 @@ fn any_member_lists_and_admits_a_waiting_host() {
 }
 
 #[test]
+fn a_list_in_the_settings_admits_no_host_that_was_reset() {
+    let mut sim = empty(4);
+    let [one, two, three, late] = [(); 4].map(|()| sim.add_machine());
+    sim.start_naming(one, &[two, three, late]);
+    sim.start_naming(two, &[one]);
+    sim.start_naming(three, &[one]);
+    sim.expect_mesh_of(&[one, two, three], 10);
+    sim.run(ms(6000));
+
+    // A member lists it only now, and a new host has never met its predecessor.
+    sim.reset(three);
+    sim.start_naming(three, &[one, two]);
+    sim.start_naming(two, &[one, three]);
+    sim.start_naming(late, &[one, three]);
+    sim.run(ms(60_000));
+    sim.assert_outside(three, &[one, two, late]);
+
+    sim.connect(two, three);
+    sim.expect_mesh_of(&[one, two, three, late], 40);
+}
+
+#[test]
 fn two_meshes_merge_only_if_both_sides_ask() {
     let mut sim = empty(3);
     let [a, b] = sim.paired();

@@ -35,6 +35,8 @@ pub struct Pairing {
     members: BTreeSet<PeerId>,
     /// The targets at which a host has answered, each with that host until it is a member.
     contacts: BTreeMap<String, Option<PeerId>>,
+    /// The targets that the operator has named with `weave connect`.
+    admissions: BTreeSet<String>,
 }
 
 /// What a handshake needs in order to pair.
@@ -91,6 +93,7 @@ impl Pairing {
             former: BTreeSet::new(),
             members,
             contacts: BTreeMap::new(),
+            admissions: BTreeSet::new(),
         }
     }
 
@@ -124,9 +127,16 @@ impl Pairing {
         self.contacts.entry(target).or_insert(invited);
     }
 
-    /// Makes the next host that answers at `target` count as the first.
-    pub(crate) fn remove_contact(&mut self, target: &str) {
+    /// Admits the next host that answers at `target` to the whole mesh.
+    pub(crate) fn admit(&mut self, target: &str) {
         self.contacts.remove(target);
+        self.admissions.insert(target.to_owned());
+    }
+
+    /// Returns whether the operator has named `target` in order to admit a host to the whole mesh. A
+    /// list of addresses in the settings may be older than a removal or a reset.
+    pub(crate) fn is_admission(&self, target: &str) -> bool {
+        self.admissions.contains(target) || target.parse::<PeerId>().is_ok()
     }
 
     /// Adds members. That uses up their invitations, so none outlasts a removal.

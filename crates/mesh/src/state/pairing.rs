@@ -30,7 +30,7 @@ impl MeshState {
             return None;
         }
 
-        let mut peers = pairing.members() | &self.own_invitations();
+        let mut peers = pairing.members() | &self.own_invitations(|_| true);
         for info in self.pairing_records() {
             peers.extend(&info.invited);
         }
@@ -82,7 +82,7 @@ impl MeshState {
 
     /// Invites the next host that answers at `target`, whichever has answered there before.
     pub fn trust_again(&mut self, target: &str, now: Instant) {
-        self.edit_pairing(|pairing| pairing.remove_contact(target));
+        self.edit_pairing(|pairing| pairing.admit(target));
         self.update_pairing(now);
 
         let found = self
@@ -196,12 +196,15 @@ impl MeshState {
         targets.filter(|target| target.source != TargetStatus::SWARM)
     }
 
-    /// Returns the hosts that this one has invited and still names, and that are not members yet.
-    fn own_invitations(&self) -> BTreeSet<PeerId> {
+    /// Returns the hosts that this one has invited at the `selected` targets, and that are not
+    /// members yet.
+    fn own_invitations(&self, selected: impl Fn(&str) -> bool) -> BTreeSet<PeerId> {
         let Some(pairing) = &self.pairing else {
             return BTreeSet::new();
         };
-        let targets = self.listed_targets();
+        let targets = self
+            .listed_targets()
+            .filter(|target| selected(&target.target));
         targets
             .filter_map(|target| pairing.invited_at(&target.target))
             .collect()
@@ -227,23 +230,36 @@ impl MeshState {
 
     /// Notes that `peer` has answered at `address`. Returns whether that invites it.
     fn add_contact(&mut self, address: SocketAddr, peer: PeerId, now: Instant) -> bool {
-        let mut targets = Vec::new();
+        let Some(pairing) = &self.pairing else {
+            return false;
+        };
+
+        // This host may have met the previous machine at the address without having listed it.
+        let mut members = pairing.members().iter().copied();
+        let predecessor = members.find(|member| self.dialer.addresses(*member).contains(&address));
+
+        let mut contacts = Vec::new();
         for target in self.unanswered_targets() {
             if target.addresses.contains(&address) && peer != self.config.id {
-                targets.push(target.target.clone());
+                let first = match predecessor {
+                    Some(member) if !pairing.is_admission(&target.target) => member,
+                    _ => peer,
+                };
+                contacts.push((target.target.clone(), first));
             }
         }
-        if targets.is_empty() {
+        if contacts.is_empty() {
             return false;
         }
 
+        let is_invited = contacts.iter().any(|(_, first)| *first == peer);
         self.edit_pairing(|pairing| {
-            for target in targets {
-                pairing.add_contact(target, peer);
+            for (target, first) in contacts {
+                pairing.add_contact(target, first);
             }
         });
         self.publish_pairing(now);
-        true
+        is_invited
     }
 
     /// Skips the backoff of the targets that have not answered, since a caller may be one of them.
@@ -290,7 +306,7 @@ impl MeshState {
     fn publish_pairing(&mut self, now: Instant) {
         let mut info = PairingInfo::default();
         if let Some(pairing) = self.active_pairing() {
-            info.invited = self.own_invitations();
+            info.invited = self.own_invitations(|target| pairing.is_admission(target));
             info.waiting.extend(self.waiting.list(now).cloned());
             info.waiting
                 .retain(|host| !pairing.members().contains(&host.id));
