@@ -181,8 +181,7 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
     };
     Some(format!(
         "{range} was divided separately on {theirs}, so two groups of hosts allocate from it; run \
-         `weave reset` on {strays}, and name a host of the remaining group in the next `weave \
-         launch`"
+         `weave reset` on {strays}, and then add the reset hosts to the remaining group again"
     ))
 }
 
