@@ -12,6 +12,7 @@
 
 mod key;
 mod keyring;
+pub(crate) mod offer;
 pub mod pairing;
 pub(super) mod roster;
 

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use weave_common::types::PeerId;
 
+pub use super::offer::Offer;
 use super::{Fingerprint, PasswordKey};
 use crate::{Key, Kind, Refusal, codec};
 
@@ -54,14 +55,6 @@ pub struct Greeting {
     /// Whether the sender's key comes from a rotation.
     pub(crate) is_rotated: bool,
     pub(crate) nickname: String,
-}
-
-/// A host's key, which it sends only if the invitation is mutual.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
-    pub(crate) key: PasswordKey,
-    /// Whether other hosts have the key too.
-    pub(crate) is_shared: bool,
 }
 
 /// A host that has named this mesh, which has not invited it.
@@ -204,18 +197,6 @@ impl Invitations {
             }),
             (false, false) => Err(Refusal::Stranger),
         }
-    }
-}
-
-impl Offer {
-    /// Returns whether a host with this offer must take the key of `other`.
-    pub(crate) fn yields_to(&self, other: &Self) -> bool {
-        other.key.is_generated() && !self.key.is_rotated() && other.rank() < self.rank()
-    }
-
-    /// Orders offers by seniority, so that a newcomer does not change the key of a whole mesh.
-    fn rank(&self) -> (bool, bool, &[u8; 32]) {
-        (!self.key.is_rotated(), !self.is_shared, &self.key.0)
     }
 }
 

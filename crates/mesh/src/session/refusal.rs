@@ -4,7 +4,7 @@ use std::fmt;
 
 use thiserror::Error;
 
-use crate::password::pairing::Offer;
+use crate::password::offer::Offer;
 
 /// The reason why a session was not established. The messages are shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
