@@ -167,6 +167,17 @@ fn dns_error(error: DnsError) -> ControlError {
 
 impl Executor {
     fn connect(&self, peers: Vec<PeerAddress>, replace: bool) -> Result<Vec<String>, ControlError> {
+        // A stranger can generate an identity with a given short ID.
+        for host in self.daemon.mesh.status().waiting {
+            let id = host.id.to_string();
+            let is_short_id = |name: String| name.len() >= 8 && name != id && id.starts_with(&name);
+            if peers.iter().map(ToString::to_string).any(is_short_id) {
+                let text = "cannot admit a host by a part of its ID; use the whole ID that its \
+                            `weave launch` has printed";
+                return Err(ControlError::Refused(text.to_owned()));
+            }
+        }
+
         let output = self.change_targets(|targets, configured| {
             targets.connect(peers.clone(), replace, configured);
             Vec::new()

@@ -98,7 +98,7 @@ impl fmt::Display for PasswordState {
 pub(super) enum PasswordFileError {
     #[error(transparent)]
     File(#[from] FileError),
-    #[error("cannot read the file: {0}")]
+    #[error("the file is not in UTF-8; save it again in that encoding")]
     NotUtf8(#[from] FromUtf8Error),
     #[error("the first line of the file is empty")]
     Empty,

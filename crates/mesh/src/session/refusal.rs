@@ -73,13 +73,13 @@ pub enum Refusal {
     /// Only this host is in a swarm, and no password is set.
     #[error(
         "the remote host presented no swarm certificate: join it to the swarm, run `weave status` \
-         on it if it has already joined, or set the same WEAVE_PASSWORD on all hosts"
+         on it if it has already joined, or choose a WEAVE_PASSWORD for all hosts"
     )]
     OutsideSwarmThere,
     /// Only the remote host is in a swarm, and no password is set.
     #[error(
-        "the remote host accepts only nodes of its swarm: join this host to the swarm, or set the \
-         same WEAVE_PASSWORD on all hosts"
+        "the remote host accepts only nodes of its swarm: join this host to the swarm, or choose \
+         a WEAVE_PASSWORD for all hosts"
     )]
     OutsideSwarmHere,
     /// This host is in a swarm but cannot prove it.

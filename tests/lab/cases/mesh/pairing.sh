@@ -44,6 +44,7 @@ done
 assert_report_matches_schema 1
 
 scenario 'a member that it has not named admits it'
+assert_refused 'use the whole ID' weave 2 connect "$(value 3 '{{.mesh.id}}' | cut -c 1-10)"
 weave 2 connect $UNDERLAY.3 >/dev/null
 assert_inside 3
 assert_eq "$(weave 1 password)" "$key" 'the key of the mesh'
