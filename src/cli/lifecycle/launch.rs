@@ -27,6 +27,7 @@ use weave_config::{
     Settings, Source, TlsSource,
 };
 use weave_docker::engine::{Engine, EngineError, Plugin, daemon_tls};
+use weave_mesh::MeshStatus;
 
 use super::components::Components;
 use super::docker_host::DockerHost;
@@ -50,7 +51,10 @@ use crate::status::{Report, mesh_ports};
 
 const RESTARTED: &str = "restarted the plugin";
 
-const UPGRADE_TOGETHER: &str = "\
+const INCOMPATIBLE: &str = "\
+this version cannot read the status of the running one, so all hosts must be upgraded together";
+
+const OPEN_MESH: &str = "\
 this mesh has no password, so its hosts must be upgraded together: this one is cut off from the \
 others until they run this version too\n\
 they then agree on a key by themselves, and encrypt all traffic outside --trusted-subnets";
@@ -152,8 +156,8 @@ impl Launch {
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
 
         super::refusals::warn(&docker.engine, paths).await;
-        if launcher.before.is_open {
-            eprintln!("weave: {UPGRADE_TOGETHER}");
+        if let Some(notice) = launcher.before.notice {
+            eprintln!("weave: {notice}");
         }
         if self.dry_run {
             return Ok(launcher.preview(&plan, switches)?);
@@ -282,8 +286,8 @@ struct Before {
     has_joined: bool,
     /// Whether the daemon has failed to open its journal, which it tries only at its start.
     lacks_allocator: bool,
-    /// Whether it is in a mesh that admits any host, as earlier versions did without a password.
-    is_open: bool,
+    /// Why its hosts must be upgraded together, if they must.
+    notice: Option<&'static str>,
     /// The mesh ports of this host and its reachable peers.
     ports: BTreeSet<u16>,
 }
@@ -293,9 +297,16 @@ impl Before {
         if !plugin.is_some_and(|plugin| plugin.enabled) {
             return Self::default();
         }
-        let Ok(report) = client.report(Section::Peers).await else {
+        let Ok(report) = client.raw_sections(&[Section::Peers]).await else {
             return Self::default();
         };
+        let Ok(report) = serde_json::from_str::<Report>(&report) else {
+            return Self {
+                notice: Some(INCOMPATIBLE),
+                ..Self::default()
+            };
+        };
+        let is_open = |mesh: &MeshStatus| !mesh.password && !mesh.swarm && mesh.peers.len() > 1;
 
         Self {
             password: password_in_use(client).await,
@@ -303,10 +314,11 @@ impl Before {
             lacks_allocator: report.own_warnings.iter().any(|warning| {
                 warning.key() == (Code::STATE_UNREADABLE.name(), ipam::WARNING_SUBJECT)
             }),
-            is_open: report
+            notice: report
                 .mesh
                 .as_ref()
-                .is_some_and(|mesh| !mesh.password && !mesh.swarm && mesh.peers.len() > 1),
+                .is_some_and(is_open)
+                .then_some(OPEN_MESH),
             ports: mesh_ports::all(&report).into_values().collect(),
             version: Some(report.version),
         }
