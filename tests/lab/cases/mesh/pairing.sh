@@ -94,6 +94,4 @@ mesh_ready 3
 assert_eq "$(weave 3 password)" "$key" 'the key in the swarm'
 wait_for 20 reaches 3 c3 "$one"
 assert_eq "$(underlay_shows 3 c3 "$one")" ciphertext 'the capture'
-for number in 3 2 1; do d $number swarm leave --force >/dev/null; done
-for number in 1 2 3; do wait_for 40 has_scope $number local; done
 launch_down
