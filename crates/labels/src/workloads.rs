@@ -218,7 +218,7 @@ impl Workloads {
     ) -> Result<ContainerLabels, EngineError> {
         // Docker's description is more complete, but unavailable while dockerd restarts containers.
         let migrated = self.images.migrated_labels(image, labels).await;
-        if migrated.is_some() && !*self.is_connected.borrow() {
+        if migrated.is_some() && !self.is_connected() {
             return Ok(labels.with_image(migrated));
         }
 
