@@ -10,6 +10,9 @@ pub const HOST_ROOT_VARIABLE: &str = "WEAVE_HOST_ROOT";
 /// File name of the managed plugin's socket, as in the plugin manifest.
 pub const MANAGED_SOCKET_NAME: &str = "weave.sock";
 
+/// The path at which the managed plugin offers the `weave` command.
+pub const COMMAND: &str = "/run/weave/bin/weave";
+
 /// The directory for persistent state, relative to the root directory.
 const STATE: &str = "var/lib/weave";
 

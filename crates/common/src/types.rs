@@ -418,6 +418,11 @@ impl SegmentId {
         self.0.starts_with("swarm:")
     }
 
+    /// Returns the swarm-scope network to which the segment belongs, if any.
+    pub fn swarm_network(&self) -> Option<NetworkId> {
+        self.0.strip_prefix("swarm:")?.parse().ok()
+    }
+
     /// Returns whether the user has named the segment.
     pub fn is_named(&self) -> bool {
         self.0.starts_with("name:")

@@ -34,11 +34,12 @@ impl FromStr for AllocationInit {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mode = match text.split_once('=') {
-            None if text == "observer" => Some(Self::Observer),
-            None if text == "consensus" => Some(Self::Consensus(None)),
-            Some(("consensus", count)) => parse_consensus(count),
-            Some(("seed", peers)) => parse_seed(peers),
+        let (word, value) = text.split_once('=').unzip();
+        let mode = match (word.unwrap_or(text).to_ascii_lowercase().as_str(), value) {
+            ("observer", None) => Some(Self::Observer),
+            ("consensus", None) => Some(Self::Consensus(None)),
+            ("consensus", Some(count)) => parse_consensus(count),
+            ("seed", Some(peers)) => parse_seed(peers),
             _ => None,
         };
 

@@ -214,6 +214,13 @@ impl Loader {
             Shape::One | Shape::Switch => Some(setting),
         };
 
+        // Commands in remedies and documents get copied as they are.
+        if setting.is_secret() && ["...", "\u{2026}"].contains(&text.trim()) {
+            let reason = "expected a random password in place of the dots";
+            self.reject(fallback, name, None, reason);
+            return;
+        }
+
         for entry in setting.entries(text) {
             if layer.list_len(setting) == MAX_LIST {
                 let reason =

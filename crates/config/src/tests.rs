@@ -362,6 +362,13 @@ fn assert_fails_closed((settings, rejected): (Settings, Vec<Rejected>), case: &s
 }
 
 #[test]
+fn the_dots_of_a_copied_command_are_no_password() {
+    for dots in ["...", "\u{2026}", "... "] {
+        assert_fails_closed(load(&[("WEAVE_PASSWORD", dots)], &[]), dots);
+    }
+}
+
+#[test]
 fn extra_args_with_an_unterminated_quote_are_rejected() {
     for extra in ["--password 'hunter2", "--host 10.0.0.5 --nickname bob's"] {
         assert_fails_closed(load(&[("EXTRA_ARGS", extra)], &[]), extra);
@@ -642,6 +649,7 @@ fn values_are_validated() {
         &[
             ("consensus", "consensus"),
             ("consensus=3", "consensus=3"),
+            ("Consensus=3", "consensus=3"),
             ("seed=a, b", "seed=a,b"),
             ("observer", "observer"),
         ],
@@ -661,6 +669,7 @@ fn values_are_validated() {
             ("10s", "10s"),
             ("1h 30m", "1h 30m"),
             ("never", "never"),
+            ("Never", "never"),
         ],
         &["", "9s", "1", "-1h", "soon"],
     );

@@ -196,7 +196,7 @@ pub(super) fn range(text: &str) -> ParseResult<Ipv4Net> {
 }
 
 pub(super) fn takeover_after(text: &str) -> ParseResult<Option<Duration>> {
-    if text == "never" {
+    if text.eq_ignore_ascii_case("never") {
         return Ok(None);
     }
     match humantime::parse_duration(text) {

@@ -13,6 +13,7 @@ pub mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -33,13 +34,18 @@ use self::table::Table;
 pub struct Health {
     mesh: Mesh,
     table: Arc<Mutex<Table>>,
+    revision: Arc<AtomicU64>,
 }
 
 impl Health {
     /// Creates a handle that shares through `mesh`.
     pub fn new(mesh: Mesh) -> Self {
         let table = Arc::new(Mutex::new(Table::new(mesh.id())));
-        Self { mesh, table }
+        Self {
+            mesh,
+            table,
+            revision: Arc::default(),
+        }
     }
 
     /// Follows the other hosts until shutdown.
@@ -50,6 +56,7 @@ impl Health {
                 .subscribe_to(&[Kind::PEER, Kind::PLACEMENT, Kind::CONDITION, Kind::WARNINGS]);
         while let Some(event) = events.recv().await {
             self.table.lock().handle_mesh_event(event, Instant::now());
+            self.revision.fetch_add(1, Ordering::Release);
         }
     }
 
@@ -89,11 +96,22 @@ impl Health {
         self.table.lock().status(Instant::now())
     }
 
+    /// Returns a number that changes whenever the services or faults of any host may have changed.
+    pub fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Acquire)
+    }
+
     fn update(&self, change: impl FnOnce(&mut Table)) {
         // Publishing under the lock keeps concurrent changes in order.
         let mut table = self.table.lock();
+        let before = table.records();
         change(&mut table);
-        for (kind, records) in table.records() {
+
+        let after = table.records();
+        if after != before {
+            self.revision.fetch_add(1, Ordering::Release);
+        }
+        for (kind, records) in after {
             self.mesh.set_records(kind, &records);
         }
     }

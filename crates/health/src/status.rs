@@ -174,7 +174,7 @@ impl HealthStatus {
     }
 
     /// Returns whether a service ran on a lost host.
-    pub fn is_affected(&self, service: &ServiceHealth) -> bool {
+    fn is_affected(&self, service: &ServiceHealth) -> bool {
         let mut unreachable = service.hosts.iter().filter(|host| !host.reachable);
         unreachable.any(|host| self.lost_hosts.iter().any(|lost| lost.peer == host.peer))
     }

@@ -27,6 +27,8 @@ pub struct Forwarding {
     /// Whether a peer may send VXLAN over IPv6. Each host compares only its own containers' MTU
     /// with the path, so a peer can do that although it is reached through the tunnel.
     pub receives_ipv6_vxlan: bool,
+    /// The bridge ports that must not send, because their IP address belongs to another container.
+    pub displaced: BTreeSet<String>,
     /// Container MTU of remote peers, in bytes.
     ///
     /// Lists only tunnel peers whose MTU is smaller than that of local containers. Like a router,

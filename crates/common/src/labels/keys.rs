@@ -39,6 +39,8 @@ keys! {
     PRUNE_OPTION = "works.weave.prune" in [NetworkOption];
     /// The container label that lists the ports to publish.
     PUBLISH = "works.weave.publish" in [ContainerLabel];
+    /// The label with which containers that hold data can share their names across hosts.
+    REPLICAS = "works.weave.replicas" in [ContainerLabel];
     /// The label with which the user accepts that a privileged container can evade its outbound policy.
     TRUSTED = "works.weave.trusted" in [ContainerLabel];
     /// The option that carries a network's VNI from the swarm manager to all nodes.

@@ -144,7 +144,8 @@ impl From<LabelMap> for ContainerLabels {
     }
 }
 
-fn is_swarm_id(text: &str) -> bool {
+/// Returns whether `text` has the form of the ID of a task, a service or a node.
+pub fn is_swarm_id(text: &str) -> bool {
     text.len() == SWARM_ID_LEN && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'z'))
 }
 

@@ -69,6 +69,7 @@ codes! {
     // Networks and addresses.
     NETWORK_SPLIT = "network-split",
     NETWORK_MERGED = "network-merged",
+    NETWORK_HIDDEN = "network-hidden",
     NETWORK_OVERLAP = "network-overlap",
     NETWORK_REMOVED = "network-removed",
     NETWORK_INVALID = "network-invalid",
@@ -91,6 +92,7 @@ codes! {
     LABEL_INEFFECTIVE = "label-ineffective",
     SERVICE_FAILING = "service-failing",
     SERVICE_NAME_SHARED = "service-name-shared",
+    NAME_LOST = "name-lost",
     SWARM_NO_LEADER = "swarm-no-leader",
     VIRTUAL_IP_FAILED = "virtual-ip-failed",
     DNS_NOT_LISTENING = "dns-not-listening",

@@ -1,22 +1,25 @@
 //! Warnings for the operator, which stay active until their cause is resolved.
 //!
 //! Every problem reaches `weave status` as a [`Warning`], built by the code that knows its remedy.
-//! A task that runs into a problem puts it into [`Warnings`], which also logs it. A problem that
-//! follows from a subsystem's current state is computed along with that subsystem's status.
+//! A task that runs into a problem puts it into its own [`WarningSource`], which also logs it. A
+//! problem that follows from a subsystem's current state is computed along with that subsystem's
+//! status. Either way, each host or container gets a warning of its own, and [`summarise`] bounds
+//! the list.
 //!
 //! All hosts show a warning, unless it is [local](Warning::local). It must never contain a secret.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+pub use self::active::{WarningSource, Warnings};
 pub use self::code::Code;
+pub use self::summary::summarise;
 use crate::text::printable;
 
+mod active;
 mod code;
+mod summary;
 
 /// A problem that needs the operator's attention. Its code and subject identify it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,62 +115,9 @@ impl fmt::Display for Warning {
     }
 }
 
-/// The active warnings, at most one per subject. Clones share the same set.
-#[derive(Debug, Clone, Default)]
-pub struct Warnings {
-    by_subject: Arc<Mutex<BTreeMap<&'static str, Warning>>>,
-}
-
-impl Warnings {
-    /// Sets the warning about `subject`, and logs it if it is new or has changed.
-    pub fn set(&self, subject: &'static str, warning: Warning) {
-        let warning = warning.about(subject);
-        let mut by_subject = self.by_subject.lock();
-        if by_subject.get(subject) != Some(&warning) {
-            tracing::warn!("{warning}");
-            by_subject.insert(subject, warning);
-        }
-    }
-
-    /// Clears the warning about `subject`, if any, and logs that it is resolved.
-    pub fn clear(&self, subject: &'static str) {
-        if let Some(warning) = self.by_subject.lock().remove(subject) {
-            tracing::info!("no longer a problem: {}", warning.message);
-        }
-    }
-
-    /// Sets the warning about `subject`, or clears it if `warning` is `None`.
-    pub fn note(&self, subject: &'static str, warning: Option<Warning>) {
-        match warning {
-            Some(warning) => self.set(subject, warning),
-            None => self.clear(subject),
-        }
-    }
-
-    /// Returns all active warnings, ordered by subject.
-    pub fn all(&self) -> Vec<Warning> {
-        self.by_subject.lock().values().cloned().collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_warning_holds_until_it_is_cleared() {
-        let warnings = Warnings::default();
-        let in_use = |message| Warning::new(Code::LISTEN_FAILED, message, "free it");
-        warnings.set("port", in_use("port 1 is in use"));
-        warnings.set("port", in_use("port 2 is in use"));
-        assert_eq!(
-            warnings.clone().all(),
-            [in_use("port 2 is in use").about("port")]
-        );
-        warnings.clear("port");
-        warnings.clear("port");
-        assert_eq!(warnings.all(), []);
-    }
 
     #[test]
     fn a_name_cannot_command_the_terminal() {
