@@ -99,7 +99,7 @@ pub fn for_each(mut visit: impl FnMut(Entry)) -> io::Result<()> {
 /// # Errors
 /// Fails if the table cannot be dumped. If an entry cannot be deleted, the others still are, and
 /// the last error is returned.
-pub fn delete_if(is_stale: impl Fn(&Entry) -> bool) -> io::Result<()> {
+pub fn delete_if(mut is_stale: impl FnMut(&Entry) -> bool) -> io::Result<()> {
     // The socket of the dump is busy until the dump ends, so the deletions need their own.
     let socket = nfnetlink::open()?;
 
@@ -116,7 +116,7 @@ pub fn delete_if(is_stale: impl Fn(&Entry) -> bool) -> io::Result<()> {
 
 impl Entry {
     /// Returns whether the protocol is connection-oriented.
-    pub(crate) fn is_connection(&self) -> bool {
+    pub fn is_connection(&self) -> bool {
         CONNECTION_ORIENTED.contains(&self.protocol)
     }
 

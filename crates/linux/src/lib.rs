@@ -1,4 +1,4 @@
-//! Linux kernel interfaces: namespaces, netlink, nftables, TAP devices and sockets.
+//! Linux kernel interfaces: namespaces, netlink, nftables, offloads and sockets.
 //!
 //! This is the only crate that may use `unsafe`.
 //!
@@ -15,15 +15,19 @@ pub mod dockerd_mounts;
 pub mod dockerd_process;
 pub mod fd_store;
 pub mod fdb;
+pub mod file_writes;
 pub mod igmp;
 pub mod interfaces;
 pub mod ip_version;
+pub mod kernel_version;
+pub mod large_frames;
 pub mod link;
 pub mod link_cache;
 pub mod listeners;
 pub mod mdb;
 pub mod memory;
 pub mod mount_namespace;
+pub mod neighbour;
 pub mod netlink;
 pub mod netns;
 mod nfnetlink;
@@ -35,6 +39,7 @@ pub mod open_files;
 pub mod packet;
 pub mod port;
 pub mod privileges;
+pub mod process_exit;
 mod processes;
 pub mod route;
 pub mod routing;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use weave_common::types::{Mac, Vni};
 
 use super::ip_version::IpVersion;
+use super::large_frames::DEVICE_LIMIT;
 use super::netlink::{Message, Netlink, NetlinkError, Request, Result};
 use super::netns::NetNs;
 
@@ -33,7 +34,10 @@ const MAX_VXLAN_MTU: u16 = 65_465;
 /// bytes fit into one UDP message, whereas a full 64 KiB would need a second one.
 const MAX_GSO_PACKETS: u32 = 44;
 
-/// The kernel's default for that number (`GSO_MAX_SEGS`, linux/netdevice.h).
+/// The same for a large frame, which fills four messages.
+const MAX_LARGE_GSO_PACKETS: u32 = 4 * MAX_GSO_PACKETS;
+
+/// The kernel's default for those numbers (`GSO_MAX_SEGS`, linux/netdevice.h).
 const DEFAULT_GSO_PACKETS: u32 = 65_535;
 
 /// Maximum number of addresses that a bridge learns. A container can spoof any number of them, and
@@ -64,6 +68,8 @@ pub struct Link {
     pub alias: String,
     /// Whether the device is an isolated bridge port with learning disabled.
     pub isolated: bool,
+    /// Whether the device passes [large frames](super::large_frames).
+    pub passes_large_frames: bool,
     /// The VNI and UDP port of a VXLAN device.
     pub vxlan: Option<VxlanSpec>,
     /// The UDP port of a VXLAN device, even if it has no VNI of its own.
@@ -226,22 +232,6 @@ impl Netlink {
         Ok(responses.iter().filter_map(parse_traffic).collect())
     }
 
-    /// Returns the number of frames that each of these devices has dropped instead of transmitting
-    /// them, by interface index. Missing devices are skipped.
-    pub fn transmit_drops(&mut self, names: &[&str]) -> Result<BTreeMap<u32, u64>> {
-        let get = |name: &&str| (Message::GetLink(link_message(name, [])), 0);
-
-        let mut drops = BTreeMap::new();
-        for result in self.batch(names.iter().map(get).collect())? {
-            match result {
-                Ok(responses) => drops.extend(responses.iter().filter_map(parse_transmit_drops)),
-                Err(error) if error.is(Errno::ENODEV) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(drops)
-    }
-
     /// Creates a bridge without STP, VLANs or multicast snooping, and with a limit on learned
     /// addresses.
     ///
@@ -337,6 +327,15 @@ impl Netlink {
         }
     }
 
+    /// Creates a veth pair whose ends both stay in this namespace. They have the maximum MTU.
+    ///
+    /// # Errors
+    /// Returns `EEXIST` if either name is in use.
+    pub fn add_local_veth(&mut self, name: &str, peer: &str) -> Result<()> {
+        let peer = InfoData::Veth(InfoVeth::Peer(named(peer, u16::MAX)));
+        self.add(named(name, u16::MAX), InfoKind::Veth, Some(peer))
+    }
+
     /// Sets a device's alias and brings it up. IPv6 address generation is disabled, because the
     /// device would announce its addresses to the containers.
     pub fn set_link_up(&mut self, name: &str, alias: &str) -> Result<()> {
@@ -401,6 +400,29 @@ impl Netlink {
     pub fn lift_gso_limit(&mut self, name: &str) -> Result<()> {
         let limit = LinkAttribute::GsoMaxSegs(DEFAULT_GSO_PACKETS);
         self.request(set_request(link_message(name, [limit])))
+            .map(drop)
+    }
+
+    /// Lets a bridge port pass [large frames](super::large_frames) on to its other end.
+    ///
+    /// # Errors
+    /// Returns `ENODEV` if the device does not exist.
+    pub fn pass_large_frames(&mut self, name: &str) -> Result<()> {
+        let limit = LinkAttribute::GsoIpv4MaxSize(DEVICE_LIMIT);
+        self.request(set_request(link_message(name, [limit])))
+            .map(drop)
+    }
+
+    /// Makes TCP send large frames on the container's end of a veth pair.
+    ///
+    /// # Errors
+    /// Returns `ENODEV` if the device does not exist.
+    pub fn send_large_frames(&mut self, name: &str) -> Result<()> {
+        let limits = [
+            LinkAttribute::GsoIpv4MaxSize(DEVICE_LIMIT),
+            LinkAttribute::GsoMaxSegs(MAX_LARGE_GSO_PACKETS),
+        ];
+        self.request(set_request(link_message(name, limits)))
             .map(drop)
     }
 
@@ -523,6 +545,7 @@ fn parse(message: &Message) -> Option<Link> {
             LinkAttribute::Controller(index) => link.master = Some(*index),
             LinkAttribute::LinkNetNsId(id) => link.peer_namespace = Some(*id),
             LinkAttribute::IfAlias(alias) => link.alias.clone_from(alias),
+            LinkAttribute::GsoIpv4MaxSize(size) => link.passes_large_frames = *size >= DEVICE_LIMIT,
             LinkAttribute::LinkInfo(infos) => parse_info(infos, &mut link),
             _ => {}
         }
@@ -549,13 +572,6 @@ fn parse_traffic(message: &Message) -> Option<(String, LinkTraffic)> {
         dropped: stats.rx_dropped + stats.tx_dropped + stats.rx_errors + stats.tx_errors,
     };
     Some((name, traffic))
-}
-
-fn parse_transmit_drops(message: &Message) -> Option<(u32, u64)> {
-    let Message::NewLink(message) = message else {
-        return None;
-    };
-    Some((message.header.index, find_stats(message)?.tx_dropped))
 }
 
 fn find_stats(message: &LinkMessage) -> Option<&Stats64> {
@@ -601,7 +617,6 @@ fn port_of(info: &InfoVxlan) -> Option<u16> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::time::{Duration, Instant};
 
     use super::*;
@@ -647,10 +662,7 @@ mod tests {
                 learned = netlink.learned().unwrap().len();
             }
             // Kernels before 6.7 have no limit.
-            let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-            let mut numbers = release.split('.').map_while(|n| n.parse::<u32>().ok());
-            let version = (numbers.next(), numbers.next());
-            if version >= (Some(6), Some(7)) {
+            if crate::kernel_version::is_at_least(6, 7) {
                 assert_eq!(learned, MAX_LEARNED as usize);
             } else {
                 assert!(learned >= MAX_LEARNED as usize);

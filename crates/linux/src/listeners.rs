@@ -27,6 +27,21 @@ pub fn tcp_listeners(namespace: &NetNs) -> io::Result<Vec<SocketAddr>> {
     Ok(sockets.into_iter().map(|socket| socket.local).collect())
 }
 
+/// Returns whether a TCP or UDP socket in a namespace serves clients from outside it.
+///
+/// # Errors
+/// Fails like [`tcp_listeners`].
+pub fn has_server(namespace: &NetNs) -> io::Result<bool> {
+    let netlink = namespace.run_in_place(open)??;
+    for protocol in [IPPROTO_TCP, IPPROTO_UDP] {
+        let mut sockets = serving_sockets(&netlink, protocol)?.into_iter();
+        if sockets.any(|socket| !socket.local.ip().to_canonical().is_loopback()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the name of another process that serves one of `ports` in this thread's network
 /// namespace. `protocol` is `tcp` or `udp`.
 ///

@@ -3,6 +3,7 @@
 //! Code that must run in another namespace gets a dedicated thread, so that shared threads never
 //! change theirs.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +15,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
-use super::dockerd_mounts;
+use super::{dockerd_mounts, processes};
 
 /// The namespace a thread is in. Unlike `/proc/self`, this is right in every thread.
 pub(super) const OF_THIS_THREAD: &str = "/proc/thread-self/ns/net";
@@ -117,9 +118,7 @@ impl NetNs {
         let path = persistent_path(run_dir, name);
 
         // Device and inode number identify a namespace (namespaces(7)).
-        let identity = |file: fs::Metadata| (file.dev(), file.ino());
-        let own = identity(File::from(self.fd.try_clone()?).metadata()?);
-        if fs::metadata(&path).is_ok_and(|found| identity(found) == own) {
+        if dockerd_mounts::file_id(&path) == Some(self.id()?) {
             return Ok(false);
         }
 
@@ -155,6 +154,15 @@ impl NetNs {
         Ok(setns(&*self.fd, CloneFlags::CLONE_NEWNET)?)
     }
 
+    /// Returns the device and inode number, which identify the namespace (namespaces(7)).
+    ///
+    /// # Errors
+    /// Fails if the kernel is out of memory.
+    pub fn id(&self) -> io::Result<(u64, u64)> {
+        let file = nix::sys::stat::fstat(self)?;
+        Ok((file.st_dev, file.st_ino))
+    }
+
     /// Runs `f` in the namespace on a temporary thread, and waits for the result.
     ///
     /// Sockets that `f` opens remain bound to the namespace.
@@ -179,6 +187,12 @@ impl NetNs {
             fd: Arc::new(file.into()),
         }
     }
+}
+
+/// Returns the [IDs](NetNs::id) of the namespaces in which a process runs.
+pub fn with_processes() -> BTreeSet<(u64, u64)> {
+    let of_process = |pid| dockerd_mounts::file_id(Path::new(&format!("/proc/{pid}/ns/net")));
+    processes::all().filter_map(of_process).collect()
 }
 
 impl AsFd for NetNs {

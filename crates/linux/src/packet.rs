@@ -31,7 +31,7 @@ impl PacketSocket {
     }
 
     /// Opens a socket for IPv4 on one device. Frames in both directions are preceded by a
-    /// [`VnetHeader`](super::tap::VnetHeader).
+    /// virtio-net header.
     ///
     /// # Errors
     /// Fails if the kernel lacks packet sockets or the device does not exist.
@@ -100,7 +100,7 @@ impl AsRawFd for PacketSocket {
     }
 }
 
-fn address(interface: u32, protocol: u16) -> libc::sockaddr_ll {
+pub(crate) fn address(interface: u32, protocol: u16) -> libc::sockaddr_ll {
     libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: protocol.to_be(),

@@ -9,7 +9,7 @@ use nix::sys::prctl::set_no_new_privs;
 
 /// The capabilities that the daemon keeps, with their numbers in linux/capability.h.
 /// `docs/reference/settings.md` says what each is for.
-const CAPABILITIES: [(&str, u32); 10] = [
+const CAPABILITIES: [(&str, u32); 9] = [
     ("CAP_CHOWN", 0),
     ("CAP_DAC_OVERRIDE", 1),
     ("CAP_FOWNER", 3),
@@ -19,7 +19,6 @@ const CAPABILITIES: [(&str, u32); 10] = [
     ("CAP_SYS_CHROOT", 18),
     ("CAP_SYS_PTRACE", 19),
     ("CAP_SYS_ADMIN", 21),
-    ("CAP_MKNOD", 27),
 ];
 
 /// `_LINUX_CAPABILITY_VERSION_3`, in which a set consists of two words.

@@ -1,30 +1,53 @@
-//! TAP devices, whose frames carry a virtio-net header for checksum and segmentation offload.
+//! Taps, through which the tunnel exchanges frames with a bridge.
 //!
-//! Devices are persistent. While the daemon is stopped, a device stays in its bridge without
-//! carrier, and the daemon reattaches to it on restart.
+//! A tap is a veth pair and a packet socket. One end of the pair is a port of the bridge. The socket
+//! reads the frames that the port transmits, and sends frames on the other end, so that the port
+//! receives them. Each frame has a virtio-net header, for checksum and segmentation offload.
+//!
+//! Unlike a TUN/TAP device, this passes [large frames](large_frames), and needs no device file,
+//! which some container runtimes deny to a plugin. The pair outlives the daemon, and meanwhile
+//! discards its frames.
 
 #![allow(unsafe_code)]
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, IoSlice, Write};
+use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::os::unix::net::UnixDatagram;
 
+use nix::errno::Errno;
 use nix::libc;
-use nix::sys::stat::{Mode, SFlag, makedev, mknod};
-use socket2::{Domain, Socket, Type};
+use socket2::{SockFilter, SockRef};
 
+use super::netlink::{Netlink, NetlinkError};
 use super::netns::NetNs;
+use super::packet::{self, PacketSocket};
+use super::{kernel_version, large_frames, offload, sysctl, udp};
 
-/// The TUN/TAP clone device (Documentation/networking/tuntap.rst).
-const DEVICE: &str = "/dev/net/tun";
-/// Major and minor number of [`DEVICE`] (Documentation/admin-guide/devices.txt).
-const DEVICE_NUMBER: (u64, u64) = (10, 200);
+/// The offloads that a virtio-net header can describe. The last one needs [`supports_udp_gso`].
+const OFFLOADS: [&str; 8] = [
+    "tx-checksum-ip-generic",
+    "tx-generic-segmentation",
+    "tx-scatter-gather",
+    "tx-scatter-gather-fraglist",
+    "tx-tcp-ecn-segmentation",
+    "tx-tcp-segmentation",
+    "tx-tcp6-segmentation",
+    "tx-udp-segmentation",
+];
 
-/// Number of frames that a device holds for its reader. When it is full, all flows lose frames. The
-/// default of 1,000 is less than a flood produces while the reader waits one tick for a CPU.
-const QUEUE_LEN: libc::c_int = 4096;
+/// A filter that accepts the frames that a device transmits, and not those that it receives
+/// (Linux, `Documentation/networking/filter.rst`).
+const ONLY_OUTGOING: [SockFilter; 4] = {
+    use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
+    let packet_type = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
+    let outgoing = libc::PACKET_OUTGOING as u32;
+    [
+        SockFilter::new((BPF_LD | BPF_ABS) as u16, 0, 0, packet_type),
+        SockFilter::new((BPF_JMP | BPF_JEQ) as u16, 0, 1, outgoing),
+        SockFilter::new(BPF_RET as u16, 0, 0, u32::MAX),
+        SockFilter::new(BPF_RET as u16, 0, 0, 0),
+    ]
+};
 
 /// Length of the header that precedes every frame (`struct virtio_net_hdr`, linux/virtio_net.h).
 pub const VNET_HEADER: usize = 10;
@@ -121,221 +144,196 @@ impl VnetHeader {
     }
 }
 
-/// The offloads that are enabled on a device.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct TapOffloads {
-    /// Frames may have partial checksums.
-    pub checksum: bool,
-    /// Frames may be TCP super-frames (TSO).
-    pub tcp: bool,
-    /// Frames in both directions may be UDP super-frames (USO, since Linux 6.2).
-    pub udp: bool,
+/// Returns whether frames in both directions may be UDP super-frames.
+pub fn supports_udp_gso() -> bool {
+    kernel_version::is_at_least(6, 2)
 }
 
-/// An open TAP device. It can be used from any thread, regardless of its network namespace.
+/// An open tap. It can be used from any thread, regardless of its network namespace.
 #[derive(Debug)]
 pub struct Tap {
-    file: File,
+    socket: PacketSocket,
     name: String,
-    offloads: TapOffloads,
+    /// The address of the pair's other end.
+    other_end: libc::sockaddr_ll,
 }
 
 impl Tap {
-    /// Opens a device in non-blocking mode, creating it in `namespace` if necessary.
+    /// Opens a tap in non-blocking mode, creating its devices in `namespace` if necessary. The
+    /// caller attaches the device `name` to a bridge, and brings it up.
     ///
     /// # Errors
-    /// Fails if the kernel lacks TAP support, permission is denied, or the device is already open.
+    /// Fails if the kernel lacks veth devices or packet sockets, or permission is denied.
     pub fn open(name: &str, namespace: &NetNs) -> io::Result<Self> {
-        // The device is created in the namespace of the thread that opens the file.
-        let opened = namespace.run(|| Self::open_here(name))?;
-        opened.map_err(|error| io::Error::other(format!("TAP device {name}: {error}")))
+        let opened = Self::try_open(name, namespace);
+        opened.map_err(|error| io::Error::other(format!("device {name}: {error}")))
     }
 
-    fn open_here(name: &str) -> io::Result<Self> {
-        let file = open_clone_device()?;
-        attach(&file, name)?;
-        set_queue_len(name)?;
-        let offloads = probe_offloads(&file)?;
+    fn try_open(name: &str, namespace: &NetNs) -> io::Result<Self> {
+        let other = format!("{name}p");
+        let indexes = ensure_pair(name, &other, namespace).map_err(io::Error::other)?;
+        let [Some(port), Some(other_end)] = indexes else {
+            return Err(Errno::ENODEV.into());
+        };
 
-        // SAFETY: TUNSETPERSIST takes an integer, no pointer.
-        check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, 1) })?;
+        // The other end receives the containers' frames, and must not react to them.
+        let switch = format!("net/ipv6/conf/{other}/disable_ipv6");
+        sysctl::set(namespace, &[switch], "1")?;
+
+        let kept = &OFFLOADS[..OFFLOADS.len() - usize::from(!supports_udp_gso())];
+        namespace.run(|| offload::restrict_transmit_offloads(name, kept))??;
+
+        let socket = PacketSocket::open(namespace)?;
+        let options = SockRef::from(&socket);
+        options.set_nonblocking(true)?;
+        options.attach_filter(&ONLY_OUTGOING)?;
+        udp::set_option(&options, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
+        udp::enlarge_buffers(&options);
+        // The frames that wait in one container's queue must not use up the room of all others.
+        udp::request_send_buffer(&options, i32::MAX as usize / 2);
+        socket.listen(port)?;
+        // A new port is still down, which would make the first read or write fail.
+        options.take_error()?;
+
         Ok(Self {
-            file,
+            socket,
             name: name.to_owned(),
-            offloads,
+            other_end: packet::address(other_end, 0),
         })
     }
 
-    /// Returns the device name.
+    /// Returns the name of the bridge port.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns the file descriptor, which identifies the device for as long as it is open.
+    /// Returns the file descriptor, which identifies the tap for as long as it is open.
     pub fn descriptor(&self) -> RawFd {
-        self.file.as_raw_fd()
+        self.socket.as_raw_fd()
     }
 
-    /// Returns the enabled offloads.
-    pub fn offloads(&self) -> TapOffloads {
-        self.offloads
-    }
-
-    /// Returns whether the device still exists. A privileged process can delete it while the file
-    /// remains open.
+    /// Returns whether the devices still exist. A privileged process can delete them.
     pub fn is_attached(&self) -> bool {
-        let mut request = empty_request();
-        // SAFETY: TUNGETIFF writes one `ifreq`, which outlives the call.
-        let got = unsafe { libc::ioctl(self.file.as_raw_fd(), libc::TUNGETIFF, &raw mut request) };
-        check(got).is_ok()
+        let mut address = packet::address(0, 0);
+        let mut len = size_of_val(&address) as libc::socklen_t;
+
+        // SAFETY: the kernel writes at most `len` bytes to `address`.
+        let result = unsafe {
+            libc::getsockname(self.descriptor(), (&raw mut address).cast(), &raw mut len)
+        };
+
+        // The kernel replaces the index of a deleted device with -1.
+        result == 0 && address.sll_ifindex > 0
     }
 
-    /// Replaces the contents of `buffer` with one frame, preceded by its virtio-net header. A frame
-    /// that exceeds the buffer's capacity is truncated.
+    /// Replaces the contents of `buffer` with one frame, preceded by its virtio-net header.
     ///
     /// # Errors
-    /// Returns `WouldBlock` if no frame is queued. After any other error, either one frame was
-    /// dropped or the device is no longer [attached](Self::is_attached).
+    /// Returns `WouldBlock` if no frame is queued, and `NetworkDown` once after the port has been
+    /// down or was deleted. Any other error means that one frame was dropped, for example because
+    /// it exceeds the buffer's capacity.
     pub fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
         buffer.clear();
-        let capacity = buffer.capacity();
+        let (start, capacity) = (buffer.as_mut_ptr().cast(), buffer.capacity());
 
         // SAFETY: the kernel writes at most `capacity` bytes to the vector's allocation.
-        let len = unsafe { libc::read(self.descriptor(), buffer.as_mut_ptr().cast(), capacity) };
-        let len = usize::try_from(len).map_err(|_| io::Error::last_os_error())?;
+        let len = unsafe { libc::recv(self.descriptor(), start, capacity, libc::MSG_TRUNC) };
+        let len = Errno::result(len)?.cast_unsigned();
+        if len > capacity {
+            return Err(Errno::EMSGSIZE.into());
+        }
 
         // SAFETY: the kernel has initialised this many bytes.
-        unsafe { buffer.set_len(len.min(capacity)) };
+        unsafe { buffer.set_len(len) };
         Ok(())
     }
 
     /// Writes one frame from several buffers. The first must start with the virtio-net header.
     ///
     /// # Errors
-    /// Returns the OS error, such as `EIO` while the device is down. The frame is dropped.
-    pub fn write(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        (&self.file).write_vectored(pieces)
+    /// Returns the OS error, such as `ENOBUFS` while the port is down. The frame is dropped.
+    pub fn write(&self, pieces: &[IoSlice<'_>]) -> io::Result<()> {
+        // SAFETY: `msghdr` is plain data for which all zeroes is a valid value.
+        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
+        message.msg_name = (&raw const self.other_end).cast_mut().cast();
+        message.msg_namelen = size_of_val(&self.other_end) as libc::socklen_t;
+        message.msg_iov = pieces.as_ptr().cast_mut().cast();
+        message.msg_iovlen = pieces.len();
+
+        // SAFETY: an `IoSlice` is an `iovec`. The kernel only reads the address and the pieces,
+        // which outlive the call.
+        Errno::result(unsafe { libc::sendmsg(self.descriptor(), &raw const message, 0) })?;
+        Ok(())
+    }
+
+    /// Returns the number of frames that were dropped since the last call, because too many were
+    /// waiting to be read.
+    ///
+    /// # Errors
+    /// Fails if the tap has been closed.
+    pub fn take_drops(&self) -> io::Result<u32> {
+        let mut counters = libc::tpacket_stats {
+            tp_packets: 0,
+            tp_drops: 0,
+        };
+        let mut len = size_of_val(&counters) as libc::socklen_t;
+
+        // SAFETY: the kernel writes at most `len` bytes to `counters`.
+        Errno::result(unsafe {
+            libc::getsockopt(
+                self.descriptor(),
+                libc::SOL_PACKET,
+                libc::PACKET_STATISTICS,
+                (&raw mut counters).cast(),
+                &raw mut len,
+            )
+        })?;
+        Ok(counters.tp_drops)
+    }
+
+    /// Closes the socket, although other threads may still use the tap. They then get errors.
+    ///
+    /// The kernel waits some 20 ms for each packet socket that is closed. A process that exits does
+    /// so one after another, whereas several threads can call this at the same time.
+    ///
+    /// # Errors
+    /// Fails if the limit of file descriptors has been reached.
+    pub fn close(&self) -> io::Result<()> {
+        let placeholder = UnixDatagram::unbound()?;
+        placeholder.set_nonblocking(true)?;
+
+        let (from, to) = (placeholder.as_raw_fd(), self.descriptor());
+        // SAFETY: the descriptor remains open, and is still owned by this tap.
+        Errno::result(unsafe { libc::dup3(from, to, libc::O_CLOEXEC) })?;
+        Ok(())
     }
 }
 
 impl AsFd for Tap {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
+        self.socket.as_fd()
     }
 }
 
-/// Checks that TAP devices can be created.
-///
-/// # Errors
-/// Fails if the kernel lacks TAP support or permission is denied.
-pub fn check_support() -> io::Result<()> {
-    open_clone_device().map(drop)
-}
-
-fn open_clone_device() -> io::Result<File> {
-    open_device(Path::new(DEVICE)).map_err(|error| {
-        // The device cgroup is the only check that fails with this error.
-        let remedy = if error.raw_os_error() == Some(libc::EPERM) {
-            "the container runtime denies it, as crun and runc 1.2.0 to 1.2.3 do; install runc \
-             1.2.4 or later, make it Docker's default runtime, and restart Docker"
-        } else {
-            "load the tun module"
-        };
-        io::Error::other(format!("cannot open {DEVICE}: {error}; {remedy}"))
-    })
-}
-
-/// Opens the clone device, creating the device node if it is missing.
-fn open_device(path: &Path) -> io::Result<File> {
-    ensure_device_file(path)?;
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
-        .open(path)
-}
-
-fn ensure_device_file(path: &Path) -> io::Result<()> {
-    if path.exists() {
-        return Ok(());
-    }
-    if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory)?;
+/// Creates or adopts the veth pair, and returns the interface indexes of its ends.
+fn ensure_pair(
+    port: &str,
+    other: &str,
+    namespace: &NetNs,
+) -> Result<[Option<u32>; 2], NetlinkError> {
+    let mut netlink = Netlink::open(namespace)?;
+    if netlink.link(port)?.is_none() {
+        netlink.add_local_veth(port, other)?;
     }
 
-    let (major, minor) = DEVICE_NUMBER;
-    let mode = Mode::S_IRUSR | Mode::S_IWUSR;
-    match mknod(path, SFlag::S_IFCHR, mode, makedev(major, minor)) {
-        Ok(()) | Err(nix::Error::EEXIST) => Ok(()),
-        Err(errno) => Err(errno.into()),
+    if large_frames::are_supported() {
+        netlink.pass_large_frames(port)?;
+        netlink.pass_large_frames(other)?;
     }
-}
+    netlink.set_link_up(other, "")?;
 
-/// Binds the open clone device to the TAP device `name`, which the kernel creates if necessary.
-fn attach(file: &File, name: &str) -> io::Result<()> {
-    let mut request = request_for(name);
-
-    #[expect(clippy::cast_possible_truncation, reason = "16-bit flags")]
-    let flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
-    request.ifr_ifru.ifru_flags = flags;
-
-    // SAFETY: TUNSETIFF reads and writes one `ifreq`, which outlives the call.
-    check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
-}
-
-fn set_queue_len(name: &str) -> io::Result<()> {
-    // Any socket in the device's namespace will do. `ifr_qlen` is an alias of the field used here.
-    let socket = Socket::new(Domain::UNIX, Type::DGRAM, None)?;
-    let mut request = request_for(name);
-    request.ifr_ifru.ifru_metric = QUEUE_LEN;
-
-    // SAFETY: SIOCSIFTXQLEN reads one `ifreq`, which outlives the call.
-    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFTXQLEN, &raw mut request) })
-}
-
-pub(crate) fn request_for(name: &str) -> libc::ifreq {
-    let mut request = empty_request();
-    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
-        *to = libc::c_char::from_ne_bytes([from]);
-    }
-    request
-}
-
-fn empty_request() -> libc::ifreq {
-    // SAFETY: `ifreq` is plain data for which all zeroes is a valid value.
-    unsafe { std::mem::zeroed() }
-}
-
-/// Enables as many offloads as the kernel supports.
-fn probe_offloads(file: &File) -> io::Result<TapOffloads> {
-    let checksum = libc::TUN_F_CSUM;
-    let tcp = checksum | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
-    let udp = tcp | libc::TUN_F_USO4 | libc::TUN_F_USO6;
-
-    // The kernel rejects the whole request with `EINVAL` if it does not know one of the flags.
-    for flags in [udp, tcp, checksum, 0] {
-        // SAFETY: TUNSETOFFLOAD takes an integer, no pointer.
-        let set = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, flags) };
-        match check(set) {
-            Ok(()) => {
-                return Ok(TapOffloads {
-                    checksum: flags & checksum == checksum,
-                    tcp: flags & tcp == tcp,
-                    udp: flags & udp == udp,
-                });
-            }
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(TapOffloads::default())
-}
-
-pub(crate) fn check(result: libc::c_int) -> io::Result<()> {
-    if result < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(())
+    let links = netlink.links_named([port, other])?;
+    Ok(links.map(|link| Some(link?.index)))
 }
 
 #[cfg(test)]

@@ -746,7 +746,7 @@ pub fn enlarge_buffers(socket: &Socket) {
     request_send_buffer(socket, SOCKET_BUFFER);
 }
 
-fn request_send_buffer(socket: &Socket, size: usize) {
+pub(super) fn request_send_buffer(socket: &Socket, size: usize) {
     if setsockopt(socket, sockopt::SndBufForce, &size).is_err() {
         let _ = socket.set_send_buffer_size(size);
     }

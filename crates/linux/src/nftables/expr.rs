@@ -59,6 +59,8 @@ pub(super) enum Expr {
     Immediate(Vec<u8>),
     /// Loads the EtherType.
     EtherType,
+    /// Loads the address family of the hook.
+    Family,
     /// Loads the layer 4 protocol number.
     Protocol,
     /// Loads the name of the input interface.
@@ -128,6 +130,8 @@ pub(super) enum Expr {
     Lookup(String),
     /// Loads a random integer less than this modulus.
     Numgen(u32),
+    /// Loads the next number of a cycle of this length.
+    Cycle(u32),
     /// Rewrites the destination to the address in the register.
     DestinationNat(Family),
     /// Rewrites the destination MAC address to the address in the register.
@@ -194,6 +198,7 @@ impl Expr {
             }
             Self::FragmentHeader => load_fragment_field(into),
             Self::Immediate(bytes) => immediate(&value(bytes), into),
+            Self::Family => meta(NFT_META_NFPROTO, into),
             Self::EtherType => meta(NFT_META_PROTOCOL, into),
             Self::Protocol => meta(NFT_META_L4PROTO, into),
             Self::InputInterface => meta(NFT_META_IIFNAME, into),
@@ -214,7 +219,8 @@ impl Expr {
             Self::ReversePath => fib(NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF, NFT_FIB_RESULT_OIF, into),
             Self::SourceType => fib(NFTA_FIB_F_SADDR, NFT_FIB_RESULT_ADDRTYPE, into),
             Self::DestinationType => fib(NFTA_FIB_F_DADDR, NFT_FIB_RESULT_ADDRTYPE, into),
-            Self::Numgen(modulus) => random(*modulus, into),
+            Self::Numgen(modulus) => numgen(NFT_NG_RANDOM, *modulus, into),
+            Self::Cycle(modulus) => numgen(NFT_NG_INCREMENTAL, *modulus, into),
 
             // The 32-bit registers overlay the 128-bit ones, so `NFT_REG_1` starts with the first.
             Self::Append(offset, load) => load.encode(NFT_REG32_00 + offset / NFT_REG32_SIZE),
@@ -284,11 +290,11 @@ fn immediate(data: &Attributes, register: u32) -> Attributes {
     expression("immediate", &body)
 }
 
-fn random(modulus: u32, register: u32) -> Attributes {
+fn numgen(kind: u32, modulus: u32, register: u32) -> Attributes {
     let body = Attributes::new()
         .number(NFTA_NG_DREG, register)
         .number(NFTA_NG_MODULUS, modulus)
-        .number(NFTA_NG_TYPE, NFT_NG_RANDOM);
+        .number(NFTA_NG_TYPE, kind);
     expression("numgen", &body)
 }
 

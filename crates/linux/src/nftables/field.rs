@@ -35,6 +35,8 @@ impl Field {
 
     /// The layer 4 protocol number.
     pub const PROTOCOL: Self = Self::new(Expr::Protocol, KeyType::Protocol);
+    /// The address family of the hook, such as `NFPROTO_IPV4`.
+    pub(super) const FAMILY: Self = Self::new(Expr::Family, KeyType::Integer(1));
     /// The TCP or UDP source port.
     pub const SOURCE_PORT: Self = Self::transport(0, KeyType::Port);
     /// The TCP or UDP destination port.
@@ -120,6 +122,11 @@ impl Field {
     /// Returns a random integer below `modulus`, in host byte order.
     pub const fn random(modulus: u32) -> Self {
         Self::new(Expr::Numgen(modulus), KeyType::Integer(4))
+    }
+
+    /// Returns the integers below `modulus` in turn, in host byte order.
+    pub const fn cycle(modulus: u32) -> Self {
+        Self::new(Expr::Cycle(modulus), KeyType::Integer(4))
     }
 
     /// Returns a constant zero, for a part of a key that does not apply.

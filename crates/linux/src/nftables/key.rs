@@ -45,7 +45,7 @@ impl Key {
     ///
     /// # Panics
     /// If a part is not a mark, an input interface, a source MAC address, a field of the network
-    /// header or a random number.
+    /// header or a generated number.
     pub fn of(parts: &[Field]) -> Self {
         let parts: Vec<_> = parts.iter().map(Self::describe).collect();
 
@@ -114,8 +114,12 @@ impl Key {
                 let type_of = simple_expression(EXPR_PAYLOAD, &field);
                 (KeyType::Integer(length), type_of)
             }
-            Expr::Numgen(modulus) => {
-                let parameters = [libc::NFT_NG_RANDOM as u32, modulus, 0];
+            Expr::Numgen(modulus) | Expr::Cycle(modulus) => {
+                let kind = match part.load {
+                    Expr::Cycle(_) => libc::NFT_NG_INCREMENTAL,
+                    _ => libc::NFT_NG_RANDOM,
+                };
+                let parameters = [kind as u32, modulus, 0];
                 let type_of = simple_expression(EXPR_NUMGEN, &parameters);
                 (KeyType::Integer(4), type_of)
             }

@@ -87,6 +87,8 @@ pub enum ChainKind {
     Filter,
     /// The chain translates addresses.
     Nat,
+    /// The chain has a local packet routed again if it changes its mark.
+    Route,
 }
 
 /// The netfilter hook to which a base chain is attached (`enum nf_inet_hooks`).
@@ -304,6 +306,7 @@ impl Batch {
         let kind = match kind {
             ChainKind::Filter => "filter",
             ChainKind::Nat => "nat",
+            ChainKind::Route => "route",
         };
         let hook_attributes = hook.number(NFTA_HOOK_PRIORITY, priority as u32);
 

@@ -99,12 +99,21 @@ impl IpVersion {
         }
     }
 
-    /// Returns a rule that matches the packets of this version, in a table that sees both.
+    /// Returns a rule that matches the packets of this version, in a bridge's or a device's table.
     pub fn packets(self) -> Rule {
         Rule::new().ether_type(match self {
             Self::V4 => libc::ETH_P_IP,
             Self::V6 => libc::ETH_P_IPV6,
         })
+    }
+
+    /// The same in a table of the family `inet`, where `nft` could not list and load the other form.
+    pub fn packets_in_inet(self) -> Rule {
+        let family = match self {
+            Self::V4 => libc::NFPROTO_IPV4,
+            Self::V6 => libc::NFPROTO_IPV6,
+        };
+        Rule::new().equals(&Field::FAMILY, [family as u8])
     }
 
     /// Returns the protocol number of ICMP.
