@@ -11,8 +11,10 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
@@ -30,6 +32,38 @@ const BLOBS: &str = "io.containerd.content.v1.content/blobs/sha256";
 /// The number of manifests and indexes up to which an image is read. Official images have about 20.
 const MAX_MANIFESTS: usize = 256;
 
+/// The length of a SHA-256 digest in hexadecimal digits.
+const DIGEST_LEN: usize = 64;
+
+/// Maximum age of a search for containerd's directories. It visits every process and each of
+/// dockerd's open files, which is too slow to repeat for every container.
+const MAX_SEARCH_AGE: Duration = Duration::from_secs(30);
+
+static LAST_SEARCH: Mutex<Option<Search>> = Mutex::new(None);
+
+/// The result of a search for [`OPEN_FILE`].
+#[derive(Debug)]
+struct Search {
+    files: Vec<PathBuf>,
+    at: Instant,
+}
+
+impl Search {
+    fn run() -> Self {
+        Self {
+            files: dockerd_mounts::containerd_files(OPEN_FILE),
+            at: Instant::now(),
+        }
+    }
+
+    /// A path that leads through `/proc` disappears when containerd exits.
+    fn is_current(&self) -> bool {
+        self.at.elapsed() < MAX_SEARCH_AGE
+            && !self.files.is_empty()
+            && self.files.iter().all(|file| file.exists())
+    }
+}
+
 /// The reason why the labels of an image cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum BlobError {
@@ -39,12 +73,15 @@ pub enum BlobError {
     /// Docker may read labels that this module cannot.
     #[error("a blob is too large, malformed or ambiguous")]
     Unusable,
+    /// An I/O error, which says nothing about the image.
+    #[error("cannot read a blob: {0}")]
+    Unreadable(ErrorKind),
 }
 
 /// Returns the labels that a container of the `manifest` may have inherited from the `image`. Both
 /// are digests.
 pub fn labels(image: &str, manifest: &str) -> Result<LabelMap, BlobError> {
-    for file in dockerd_mounts::containerd_files(OPEN_FILE) {
+    for file in containerd_files() {
         let root = file.ancestors().nth(2).ok_or(BlobError::Missing)?;
         match labels_in(&root.join(BLOBS), image, manifest) {
             Err(BlobError::Missing) => {}
@@ -52,6 +89,12 @@ pub fn labels(image: &str, manifest: &str) -> Result<LabelMap, BlobError> {
         }
     }
     Err(BlobError::Missing)
+}
+
+fn containerd_files() -> Vec<PathBuf> {
+    let mut last = LAST_SEARCH.lock();
+    last.take_if(|search| !search.is_current());
+    last.get_or_insert_with(Search::run).files.clone()
 }
 
 /// Follows an image to its labels (OCI Image Format, `image-index.md`, `manifest.md` and `config.md`).
@@ -102,23 +145,28 @@ fn follow(blobs: &Path, descriptor: &str) -> Result<Option<String>, BlobError> {
     match read_blob(blobs, parse(field(descriptor, "digest")?)?) {
         Ok(text) => Ok(Some(text)),
         Err(BlobError::Missing) if field(descriptor, "data")? == "null" => Ok(None),
-        Err(_) => Err(BlobError::Unusable),
+        Err(BlobError::Missing) => Err(BlobError::Unusable),
+        Err(error) => Err(error),
     }
 }
 
 fn read_blob(blobs: &Path, digest: &str) -> Result<String, BlobError> {
     let name = digest.strip_prefix("sha256:");
     let name = name.filter(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    // The author of an image must not be able to cause an I/O error.
+    let name = name.filter(|name| (1..=DIGEST_LEN).contains(&name.len()));
     let name = name.ok_or(BlobError::Unusable)?;
     let file = File::open(blobs.join(name)).map_err(|error| match error.kind() {
         ErrorKind::NotFound => BlobError::Missing,
-        _ => BlobError::Unusable,
+        kind => BlobError::Unreadable(kind),
     })?;
 
     // A blob that is cut off at the limit does not match its digest.
-    let mut text = String::new();
-    match file.take(MAX_LABEL_BYTES as u64).read_to_string(&mut text) {
-        Ok(_) if hex_digest(&text) == name => Ok(text),
+    let mut bytes = Vec::new();
+    let read = file.take(MAX_LABEL_BYTES as u64).read_to_end(&mut bytes);
+    read.map_err(|error| BlobError::Unreadable(error.kind()))?;
+    match String::from_utf8(bytes) {
+        Ok(text) if hex_digest(&text) == name => Ok(text),
         _ => Err(BlobError::Unusable),
     }
 }
@@ -231,10 +279,38 @@ mod tests {
 
         fs::write(blobs.path().join(hex_digest(config)), "{}").unwrap();
         let index = write_blob(blobs.path(), r#"{"manifests":[]}"#);
-        for digest in [&manifest, &index, "sha256:../x"] {
+        let too_long = format!("sha256:{}", "0".repeat(300));
+        for digest in [&manifest, &index, "sha256:../x", "sha256:", &too_long] {
             let labels = labels_in(blobs.path(), digest, digest);
             assert_eq!(labels, Err(BlobError::Unusable), "{digest}");
         }
+    }
+
+    #[test]
+    fn an_io_error_is_not_blamed_on_the_image() {
+        let blobs = tempfile::tempdir().unwrap();
+        let manifest = write_manifest(blobs.path(), "{}");
+        let config = blobs.path().join(hex_digest("{}"));
+        fs::remove_file(&config).unwrap();
+        fs::create_dir(&config).unwrap();
+
+        let labels = labels_in(blobs.path(), &manifest, &manifest);
+        assert_eq!(labels, Err(BlobError::Unreadable(ErrorKind::IsADirectory)));
+    }
+
+    #[test]
+    fn a_search_is_repeated_once_its_files_are_gone() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let search = |files| Search {
+            files,
+            at: Instant::now() + MAX_SEARCH_AGE * 100,
+        };
+        assert!(!search(Vec::new()).is_current());
+
+        let search = search(vec![file.path().to_owned()]);
+        assert!(search.is_current());
+        drop(file);
+        assert!(!search.is_current());
     }
 
     #[test]

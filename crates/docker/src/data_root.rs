@@ -7,9 +7,6 @@ use weave_common::paths::Paths;
 use weave_common::store::{Discard, Document, Store, StoreError};
 use weave_linux::dockerd_mounts;
 
-/// A container's configuration, in its directory below `containers`.
-pub const CONFIG: &str = "config.v2.json";
-
 /// The data root, which the Engine reports again once it is up.
 const DOCUMENT: Document<DataRoot, Discard> = Document::new("docker-data-root");
 

@@ -9,15 +9,17 @@ extern crate self as weave_docker;
 
 pub mod abridge;
 pub mod address_pools;
+mod bolt;
+pub mod container_config;
 pub mod content_store;
 pub mod crash_loop;
 pub mod data_root;
 pub mod engine;
-
 pub mod json;
-
 pub mod mirror;
 pub mod ports;
+pub mod protobuf;
 pub mod runtime;
+pub mod task_store;
 #[cfg(any(test, feature = "test-utils"))]
 pub mod testing;

@@ -499,6 +499,8 @@ pub struct Descriptor {
 pub struct ImageConfig {
     /// The labels, by key.
     pub labels: LabelMap,
+    /// The paths of `VOLUME`, as keys.
+    pub volumes: BTreeMap<String, Value>,
 }
 
 /// The runtime state of a container.
@@ -578,6 +580,8 @@ pub struct HostConfig {
     pub dns: Vec<String>,
     /// The values of `--dns-option`.
     pub dns_options: Vec<String>,
+    /// The values of `--add-host`.
+    pub extra_hosts: Vec<String>,
     /// The value of `--restart`.
     pub restart_policy: RestartPolicy,
     /// Whether the container has `--privileged`.

@@ -15,12 +15,13 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use weave_common::changes::changed_keys;
 use weave_common::labels::ContainerLabels;
-use weave_common::swarm::TaskState;
+use weave_common::swarm::{SWARM_TASK, TaskState};
 use weave_common::types::EndpointId;
 
 use super::signal;
 use crate::engine::{self, ContainerDetail, ContainerImage, EndpointSettings, Event, Timestamp};
 use crate::ports::PortMapping;
+use crate::task_store::{Task, Tasks};
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
@@ -135,6 +136,11 @@ impl Container {
             .as_ref()
             .map(|d| d.started_at)
             .unwrap_or_default()
+    }
+
+    /// Returns the ID of its first process, which is unknown until the container has been inspected.
+    pub(super) fn pid(&self) -> Option<u32> {
+        self.detail.as_ref().map(|detail| detail.pid)
     }
 
     /// Converts an entry of a list.
@@ -341,6 +347,12 @@ pub struct Containers {
     /// Shared with the copies of the cache until it changes.
     running: Arc<BTreeMap<String, Arc<Container>>>,
     signals: BTreeMap<String, Signals>,
+    /// Swarm's tasks on this node; `None` until they have been read, and while that fails.
+    tasks: Option<Arc<Tasks>>,
+    /// The tasks that have just started, and may not listen yet.
+    warming_up: BTreeSet<String>,
+    /// The containers whose first process has ended, although Docker has not reported that yet.
+    ended: BTreeSet<String>,
     /// Containers that have started (`true`) or exited (`false`) since the last list. The next list
     /// may not reflect these events yet.
     since_list: BTreeMap<String, bool>,
@@ -385,9 +397,58 @@ impl Containers {
         detail.is_some_and(|detail| detail.sandbox != sandbox)
     }
 
+    /// Returns whether swarm's tasks are known. Outside a swarm, they are.
+    pub fn knows_tasks(&self) -> bool {
+        self.tasks.is_some()
+    }
+
+    /// Returns the task that a container runs, if any.
+    pub fn task(&self, container: &Container) -> Option<&Task> {
+        let task = self
+            .tasks
+            .as_ref()?
+            .get(container.labels.any(SWARM_TASK)?)?;
+        container.is_task().then_some(task)
+    }
+
     /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
-    pub fn is_stopping(&self, container: &Container) -> bool {
+    pub fn has_stop_signal(&self, container: &Container) -> bool {
         self.stop_signal_time(container).is_some()
+    }
+
+    /// Returns whether the container has received a stop signal, or swarm has withdrawn it.
+    pub fn is_stopping(&self, container: &Container) -> bool {
+        self.has_stop_signal(container) || self.task(container).is_some_and(|t| t.is_withdrawn)
+    }
+
+    /// Returns whether the container is a new task that Docker counts as ready, but whose server
+    /// does not listen yet.
+    pub fn is_warming_up(&self, container: &Container) -> bool {
+        container.state == TaskState::Ready && self.warming_up.contains(&container.id)
+    }
+
+    /// Returns the IDs and details of the new tasks that have been inspected.
+    pub(super) fn warming_up(&self) -> impl Iterator<Item = (&str, &Detail)> {
+        let ids = self.warming_up.iter();
+        ids.filter_map(|id| Some((id.as_str(), self.get(id)?.detail.as_ref()?)))
+    }
+
+    /// Notes that a new task listens, or is no longer expected to.
+    pub(super) fn end_warm_up(&mut self, id: &str) {
+        self.changed |= self.warming_up.remove(id);
+    }
+
+    /// Replaces swarm's tasks. `None` means that they cannot be read.
+    pub(super) fn handle_tasks(&mut self, tasks: Option<Tasks>) {
+        if self.tasks.as_deref() != tasks.as_ref() {
+            self.tasks = tasks.map(Arc::new);
+            self.changed = true;
+        }
+    }
+
+    /// Returns whether the container's first process has ended, although Docker has not reported that.
+    pub fn has_ended(&self, container: &Container) -> bool {
+        self.ended.contains(&container.id)
     }
 
     /// Returns when the container has last received a stop signal.
@@ -397,10 +458,17 @@ impl Containers {
         stop_signals.map(|(_, at)| *at).max()
     }
 
-    /// Returns the state of a running container, which is `Stopping` from its stop signal on.
+    /// Returns the state of a running container, which is `Starting` while it
+    /// [warms up](Self::is_warming_up), and `Stopping` once it [is stopping](Self::is_stopping).
     pub fn state(&self, container: &Container) -> TaskState {
         if self.is_stopping(container) {
             return TaskState::Stopping;
+        }
+        if self.has_ended(container) {
+            return TaskState::Unhealthy;
+        }
+        if self.is_warming_up(container) {
+            return TaskState::Starting;
         }
         container.state
     }
@@ -482,7 +550,7 @@ impl Containers {
         }
 
         for id in survivors {
-            if let Some(container) = self.get(&id).filter(|c| self.is_stopping(c)) {
+            if let Some(container) = self.get(&id).filter(|c| self.has_stop_signal(c)) {
                 tracing::info!(container.name, "a container has survived its stop signal");
             }
             self.signals.remove(&id);
@@ -513,11 +581,16 @@ impl Containers {
             "start" => {
                 self.since_list.insert(id.to_owned(), true);
                 self.changed |= self.signals.remove(id).is_some();
+                // The attributes include the container's labels.
+                if event.actor.attributes.contains_key(SWARM_TASK) {
+                    self.warming_up.insert(id.to_owned());
+                }
                 true
             }
             "die" => {
                 self.since_list.insert(id.to_owned(), false);
                 self.signals.remove(id);
+                self.warming_up.remove(id);
                 self.set(id, None);
                 false
             }
@@ -549,9 +622,18 @@ impl Containers {
         self.changed = true;
     }
 
+    /// Handles the end of a container's first process. Returns whether that is still its process.
+    pub(super) fn handle_process_end(&mut self, id: &str, pid: u32) -> bool {
+        self.get(id).is_some_and(|known| known.pid() == Some(pid))
+            && self.ended.insert(id.to_owned())
+    }
+
     /// Handles the result of an inspection; `None` if the container does not exist.
     pub(super) fn handle_inspected(&mut self, id: &str, container: Option<ContainerDetail>) {
         let running = container.filter(|c| c.state.running && !c.state.restarting);
+        if running.is_none() {
+            self.warming_up.remove(id);
+        }
         self.set(id, running.map(Container::inspected));
     }
 
@@ -617,6 +699,10 @@ impl Containers {
             Some(container) => running.insert(id.to_owned(), container),
             None => running.remove(id),
         };
+
+        if old.as_ref().and_then(|old| old.pid()) != container.as_ref().and_then(|new| new.pid()) {
+            self.ended.remove(id);
+        }
 
         // The container may have restarted while the event stream was disconnected.
         if let (Some(old), Some(new)) = (&old, &container)

@@ -1,15 +1,19 @@
 //! A cache of the Engine's containers, networks, swarm state and services.
 //!
 //! A single task subscribes to Engine events and inspects the objects that they refer to. Events
-//! can be lost, so it also resynchronises from full lists periodically. Other modules read the
-//! cache through watch channels, and ask the Engine themselves for what it lacks or where it may be
-//! out of date. While the Engine is unavailable, the cache keeps its last known state.
+//! can be lost, so it also resynchronises from full lists, often while there are events and rarely
+//! otherwise. Other modules read the cache through watch channels, and ask the Engine themselves
+//! for what it lacks or where it may be out of date. While the Engine is unavailable, the cache
+//! keeps its last known state.
 
 mod containers;
+mod exits;
 mod restarts;
 mod services;
 mod signal;
 mod swarm;
+mod tasks;
+mod warm_up;
 mod work_queue;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -172,6 +176,13 @@ impl Mirror {
             removals: synchroniser.removals.clone(),
         };
 
+        tasks.spawn(self::tasks::follow(
+            synchroniser.paths.clone(),
+            mirror.swarm.clone(),
+            synchroniser.containers.clone(),
+        ));
+        tasks.spawn(warm_up::follow(synchroniser.containers.clone()));
+        tasks.spawn(exits::watch(synchroniser.containers.clone()));
         tasks.spawn(synchroniser.run());
         mirror
     }
@@ -283,6 +294,7 @@ impl Synchroniser {
         for list in [Query::Containers, Query::Networks, Query::Swarm] {
             self.queries.request(list, Instant::now());
         }
+        self.queries.handle_activity(Instant::now());
 
         let mut low_priority_changes = self.low_priority.subscribe();
         loop {
@@ -368,6 +380,7 @@ impl Synchroniser {
     }
 
     fn handle_event(&mut self, event: &Event, now: Instant) {
+        self.queries.handle_activity(now);
         if swarm::is_affected_by(event) {
             self.queries.request(Query::Swarm, now);
         }
@@ -475,8 +488,13 @@ impl Synchroniser {
                 PollOutcome::Done
             }
             QueryResult::Networks(networks) => {
-                replace(&self.networks, Some(networks));
-                PollOutcome::Settled
+                replace_networks(&self.networks, networks);
+                // A manager omits the swarm's networks while it has no quorum, without an event.
+                if self.is_standalone() {
+                    PollOutcome::Settled
+                } else {
+                    PollOutcome::Polled
+                }
             }
             QueryResult::Swarm(swarm) => self.apply_swarm(swarm, now),
             QueryResult::Services((services, list)) => {
@@ -520,16 +538,22 @@ impl Synchroniser {
             self.queries.request(Query::Services, now);
         }
 
-        let is_standalone = swarm.info.is_member() == Some(false);
         let old = self.swarm.send_replace(Some(swarm));
-        if is_standalone {
-            // Joining a swarm produces an event, so frequent polling is unnecessary.
-            PollOutcome::Settled
+        if self.is_standalone() {
+            // Joining a swarm produces an event, unless the swarm has no ingress network.
+            PollOutcome::Polled
         } else if *self.swarm.borrow() != old {
+            self.queries.handle_activity(now);
             PollOutcome::Changed
         } else {
             PollOutcome::Unchanged
         }
+    }
+
+    /// Returns whether the Engine is known to be in no swarm.
+    fn is_standalone(&self) -> bool {
+        let swarm = self.swarm.borrow();
+        swarm.as_ref().and_then(|swarm| swarm.info.is_member()) == Some(false)
     }
 
     /// Saves the crashes if those of this container have changed.
@@ -566,6 +590,12 @@ fn replace<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
         *old = new;
         changed
     })
+}
+
+/// Like [`replace`], but ignores the order, which varies from one response to the next.
+fn replace_networks(sender: &watch::Sender<Option<Vec<Network>>>, mut new: Vec<Network>) -> bool {
+    new.sort_by(|one, other| one.id.cmp(&other.id));
+    replace(sender, Some(new))
 }
 
 fn is_update(action: &str) -> bool {
@@ -701,6 +731,20 @@ mod tests {
         wait_for_running(&mut mirror, "d").await;
         let changes = mirror.containers.borrow().changes_since(&first);
         assert!(changes.into_keys().eq(["b", "d"]));
+    }
+
+    #[test]
+    fn the_order_of_the_networks_is_no_change() {
+        let networks = watch::Sender::default();
+        let list = |json| serde_json::from_str(json).unwrap();
+        assert!(replace_networks(
+            &networks,
+            list(r#"[{"Id":"a"},{"Id":"b"}]"#)
+        ));
+        assert!(!replace_networks(
+            &networks,
+            list(r#"[{"Id":"b"},{"Id":"a"}]"#)
+        ));
     }
 
     #[tokio::test]

@@ -25,10 +25,18 @@ const MAX_REPEAT_DELAY: Duration = Duration::from_secs(5);
 ///
 /// Polling is needed because the Engine sends some events before its lists reflect the change, and
 /// sends no event at all for other changes.
-const POLL_BACKOFF: Backoff = Backoff::with_factor(Duration::from_millis(50), 4, RESYNC_INTERVAL);
+const POLL_BACKOFF: Backoff = Backoff::with_factor(Duration::from_millis(50), 4, POLL_INTERVAL);
 
-/// Interval at which lists are refreshed in the absence of events.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval at which a list is refreshed if it can change without an event, or if there has been a
+/// recent event. The Engine drops events only when they queue up, so a lost one follows others.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval at which the other lists are refreshed. Listing a container costs the Engine more than
+/// a millisecond, which adds up to several times what it needs by itself on an idle host.
+const QUIET_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The lists whose changes produce events.
+const RESYNCED_LISTS: [Query; 2] = [Query::Containers, Query::Networks];
 
 /// The outcome of a query, which determines when it is repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +47,10 @@ pub(super) enum PollOutcome {
     Changed,
     /// The state is unchanged, but may change soon. Increase the backoff.
     Unchanged,
-    /// Further changes will produce events. Repeat after [`RESYNC_INTERVAL`] in case one is lost.
+    /// Further changes are rare, but may produce no event. Repeat after [`POLL_INTERVAL`].
+    Polled,
+    /// Further changes will produce events. Repeat in case one is lost: after [`POLL_INTERVAL`]
+    /// while the Engine is active, and otherwise after [`QUIET_INTERVAL`].
     Settled,
     /// Do not repeat the query.
     Done,
@@ -62,6 +73,8 @@ pub(super) struct WorkQueue {
     in_flight: BTreeMap<Query, InFlight>,
     /// How often each list has been polled since it last changed.
     polls: BTreeMap<Query, u32>,
+    /// Until when the Engine counts as active.
+    active_until: Option<Instant>,
 }
 
 impl WorkQueue {
@@ -70,6 +83,17 @@ impl WorkQueue {
         self.polls.remove(&query);
         if !self.invalidate(&query) {
             self.schedule(query, now);
+        }
+    }
+
+    /// Notes that something has happened in the Engine, so that its lists are soon checked for
+    /// changes whose events were lost.
+    pub(super) fn handle_activity(&mut self, now: Instant) {
+        self.active_until = Some(now + POLL_INTERVAL);
+        for list in RESYNCED_LISTS {
+            if !self.in_flight.contains_key(&list) {
+                self.schedule(list, now + POLL_INTERVAL);
+            }
         }
     }
 
@@ -142,9 +166,11 @@ impl WorkQueue {
 
     /// Reschedules a completed query according to its outcome.
     pub(super) fn handle_outcome(&mut self, query: Query, outcome: PollOutcome, now: Instant) {
+        let is_active = self.active_until.is_some_and(|until| now < until);
         let delay = match outcome {
             PollOutcome::Failed => RETRY_DELAY,
-            PollOutcome::Settled => RESYNC_INTERVAL,
+            PollOutcome::Settled if !is_active => QUIET_INTERVAL,
+            PollOutcome::Settled | PollOutcome::Polled => POLL_INTERVAL,
             PollOutcome::Done => {
                 self.polls.remove(&query);
                 return;
@@ -263,6 +289,35 @@ mod tests {
         assert_eq!(delays(&outcomes), expected);
         // An event resets the backoff.
         assert_eq!(delays(&outcomes[..1]), [50 * MS]);
-        assert_eq!(delays(&[PollOutcome::Settled]), [RESYNC_INTERVAL]);
+        assert_eq!(delays(&[PollOutcome::Polled]), [POLL_INTERVAL]);
+    }
+
+    #[test]
+    fn lists_are_repeated_soon_after_an_event_and_rarely_otherwise() {
+        let (mut queries, start) = (WorkQueue::default(), Instant::now());
+        // Responds to the next listings, and returns their time.
+        let list = |queries: &mut WorkQueue| {
+            let now = queries.poll_timeout().unwrap();
+            for list in RESYNCED_LISTS {
+                assert_eq!(queries.poll(now), Some(list.clone()));
+                assert!(queries.handle_response(&list, now));
+                queries.handle_outcome(list, PollOutcome::Settled, now);
+            }
+            now
+        };
+
+        queries.handle_activity(start);
+        let quiet = list(&mut queries);
+        assert_eq!(quiet, start + POLL_INTERVAL);
+        assert_eq!(list(&mut queries), quiet + QUIET_INTERVAL);
+
+        // Further events do not postpone a listing, and the last one is followed by another.
+        let event = quiet + QUIET_INTERVAL + POLL_INTERVAL;
+        queries.handle_activity(event);
+        queries.handle_activity(event + POLL_INTERVAL - MS);
+        assert_eq!(list(&mut queries), event + POLL_INTERVAL);
+        let quiet = list(&mut queries);
+        assert_eq!(quiet, event + 2 * POLL_INTERVAL);
+        assert_eq!(list(&mut queries), quiet + QUIET_INTERVAL);
     }
 }
