@@ -371,7 +371,7 @@ impl Drop for SmallDisk {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn full_disk_rejects_changes_but_serves_lookups() {
+async fn full_disk_uses_up_a_reserve_and_then_serves_only_lookups() {
     let disk = SmallDisk::mount();
     let dir = disk.0.path();
     let host = start(dir, config());
@@ -380,12 +380,13 @@ async fn full_disk_rejects_changes_but_serves_lookups() {
     let _ = std::fs::write(&filler, vec![0; 64 << 20]);
     let mut granted = Vec::new();
     let error = loop {
-        let name = format!("c{}", granted.len());
+        let name = format!("{:0>200}", granted.len());
         match host.ipam.allocate(name, None).await {
             Ok(address) => granted.push(address),
             Err(error) => break error,
         }
     };
+    assert!(granted.len() > 10_000, "{} addresses", granted.len());
     assert!(matches!(error, IpamError::Store(_)), "{error}");
     assert_eq!(host.ipam.lookup("first").unwrap(), [first]);
     assert_eq!(host.ipam.status().unwrap().state, IpamState::DiskFull);

@@ -1,7 +1,7 @@
 //! Deterministic simulation of address allocation.
 //!
 //! Peers are subjected to message loss, duplication and reordering, partitions, crashes between any
-//! two steps, and clock skew. Two properties are checked: no address ever has two holders (safety),
+//! two steps, full disks and clock skew. Two properties are checked: no address ever has two holders (safety),
 //! and every peer can allocate once the faults stop (liveness).
 //!
 //! `IPAM_SIM_SEED=N` replays one schedule and prints each host's journal entries.
@@ -34,6 +34,8 @@ mod ipam_ring;
 mod partition;
 #[path = "ipam_sim/ranges.rs"]
 mod ranges;
+#[path = "ipam_sim/survival.rs"]
+mod survival;
 #[path = "ipam_sim/tasks.rs"]
 mod tasks;
 
@@ -62,6 +64,8 @@ struct Peer {
     unsynced: Vec<Entry>,
     known: Records,
     dead: bool,
+    /// Whether its journal is unwritable.
+    is_full: bool,
     group: u8,
     offset: Duration,
     percent: u32,
@@ -89,6 +93,7 @@ impl Peer {
             unsynced: Vec::new(),
             known: Records::new(),
             dead: false,
+            is_full: false,
             group: 0,
             offset: Duration::from_secs(rng.random_range(0..100_000)),
             percent: rng.random_range(95..=105),
@@ -117,6 +122,10 @@ struct World {
     /// The same, each with a host that has known of its eviction.
     witnesses: BTreeSet<(Incarnation, usize)>,
     workload: Workload,
+    /// The main range.
+    range: IpNet,
+    /// How the hosts that start from now on bootstrap, if not by a consensus of all.
+    init: Option<Init>,
     faults_enabled: bool,
     takeover_after: Option<Duration>,
     /// Whether operators may remove live hosts.
@@ -148,15 +157,25 @@ fn subnets() -> [Option<IpNet>; 4] {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let count = rng.random_range(3..=7u8);
-        let peers = (0..count).map(|n| Peer::new(n, &mut rng)).collect();
-        let mut world = Self {
+        let mut world = Self::empty(seed, range());
+        let count = world.rng.random_range(3..=7u8);
+        world.peers = (0..count).map(|n| Peer::new(n, &mut world.rng)).collect();
+        for peer in 0..world.peers.len() {
+            world.start(peer);
+        }
+        world
+    }
+
+    /// Returns a world without hosts.
+    fn empty(seed: u64, range: IpNet) -> Self {
+        Self {
             seed,
-            rng,
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            range,
+            init: None,
             base: Instant::now(),
             time: Duration::from_secs(1),
-            peers,
+            peers: Vec::new(),
             versions: 0,
             queue: BTreeMap::new(),
             sequence: 0,
@@ -173,11 +192,7 @@ impl World {
             refused: 0,
             lost: 0,
             refusals: Vec::new(),
-        };
-        for peer in 0..world.peers.len() {
-            world.start(peer);
         }
-        world
     }
 
     fn chance(&mut self, per_mille: u32) -> bool {
@@ -238,12 +253,11 @@ impl World {
     }
 
     fn start(&mut self, at: usize) {
+        let expected = self.peers.len() as u16;
         let config = Config {
-            init: Init::Consensus {
-                expected: self.peers.len() as u16,
-            },
+            init: self.init.clone().unwrap_or(Init::Consensus { expected }),
             takeover_after: self.takeover_after,
-            ..Config::new(self.peers[at].id, format!("host{at}"), range())
+            ..Config::new(self.peers[at].id, format!("host{at}"), self.range)
         };
         let rng = ChaCha8Rng::from_rng(&mut self.rng);
         let (clock, now) = (self.reading(at), self.now(at));
@@ -285,6 +299,7 @@ impl World {
         self.sync(at);
         let peer = &mut self.peers[at];
         peer.allocator = None;
+        peer.is_full = false;
         peer.stopped = stopped;
         peer.waiting.clear();
         // The mesh loses its records and must receive them from other peers again.
@@ -296,8 +311,30 @@ impl World {
     fn kill(&mut self, at: usize) {
         self.crash(at);
         self.peers[at].dead = true;
+        self.lose_containers(at);
+    }
+
+    fn lose_containers(&mut self, at: usize) {
+        self.peers[at].containers.clear();
         for holders in self.holders.values_mut() {
             holders.retain(|(peer, ..)| *peer != at);
+        }
+    }
+
+    /// Makes a host's journal unwritable, until [`Self::free_disk`] or a crash.
+    fn fill_disk(&mut self, at: usize) {
+        let published = self.peers[at].durable.revision;
+        self.peers[at].is_full = true;
+        self.peers[at].waiting.clear();
+        self.allocator(at)
+            .store_failed("full".to_owned(), published);
+    }
+
+    fn free_disk(&mut self, at: usize) {
+        if std::mem::take(&mut self.peers[at].is_full) {
+            self.peers[at].durable = self.allocator(at).state().clone();
+            self.allocator(at).store_recovered();
+            self.pump(at);
         }
     }
 
@@ -364,6 +401,13 @@ impl World {
     /// Performs the allocator's actions. With faults enabled, the host may crash before any of
     /// them.
     fn pump(&mut self, at: usize) {
+        if self.peers[at].is_full {
+            for response in self.allocator(at).take_unwritten_responses() {
+                self.perform(at, Action::Mesh(response));
+            }
+            return self.fill_disk(at);
+        }
+
         while let Some(action) = self.peers[at]
             .allocator
             .as_mut()
@@ -517,7 +561,7 @@ impl World {
             .into_iter()
             .flatten()
             .find(|subnet| subnet.contains(&address));
-        let prefix = subnet.unwrap_or(range()).prefix_len();
+        let prefix = subnet.unwrap_or(self.range).prefix_len();
         let address = IpNet::new(address, prefix).unwrap();
         self.request(at, container.clone(), |allocator, id| {
             allocator.claim(id, container, address, running);
@@ -563,6 +607,24 @@ impl World {
     fn random_step(&mut self) {
         let peer = self.rng.random_range(0..self.peers.len());
         let up = self.peers[peer].allocator.is_some();
+
+        // The daemon refuses all requests while its disk is full.
+        if self.peers[peer].is_full {
+            match self.rng.random_range(0..10) {
+                0 => self.crash(peer),
+                1..4 => self.free_disk(peer),
+                _ => {}
+            }
+            return;
+        }
+        if up && self.chance(10) {
+            self.pump(peer);
+            if self.peers[peer].allocator.is_some() {
+                self.fill_disk(peer);
+            }
+            return;
+        }
+
         match self.rng.random_range(0..100) {
             0..55 if up => self.allocate(peer),
             55..70 if up => self.release(peer),
@@ -643,23 +705,53 @@ impl World {
     /// Asserts that no address is owned by two hosts.
     fn assert_one_owner(&self) {
         let live = self.live();
-        let others = ranges::pools().map(|pool| pool.subnet).chain([range()]);
-        for ring_subnet in subnets().into_iter().flatten().chain(others) {
-            for (nth, one) in live.iter().enumerate() {
-                let owned = self.peers[*one]
-                    .durable
-                    .owned(&ring_subnet.into())
-                    .into_owned();
-                for two in &live[nth + 1..] {
-                    let other = self.peers[*two].durable.owned(&ring_subnet.into());
-                    let both = other.iter().find_map(|range| owned.within(range).next());
-                    let seed = self.seed;
-                    assert_eq!(
-                        both, None,
-                        "seed {seed}: host{one} and host{two} own the same range of {ring_subnet}"
-                    );
-                }
+        for (nth, one) in live.iter().enumerate() {
+            for two in &live[nth + 1..] {
+                self.assert_disjoint(*one, *two);
             }
+        }
+    }
+
+    /// Like [`Self::assert_one_owner`], for the hosts that must agree even during the faults.
+    fn assert_one_owner_per_epoch(&self) {
+        let mut members = Vec::new();
+        for (at, peer) in self.peers.iter().enumerate() {
+            let incarnation = Incarnation {
+                peer: peer.id,
+                generation: peer.durable.generation,
+            };
+            if let Some(ring_info) = &peer.durable.ring_info
+                && !peer.dead
+                && !self.evicted.contains(&incarnation)
+            {
+                members.push((at, ring_info.epoch));
+            }
+        }
+
+        for (nth, (one, epoch)) in members.iter().enumerate() {
+            for (two, _) in members[nth + 1..]
+                .iter()
+                .filter(|(_, other)| other == epoch)
+            {
+                self.assert_disjoint(*one, *two);
+            }
+        }
+    }
+
+    fn assert_disjoint(&self, one: usize, two: usize) {
+        let unused = "10.77.0.0/24".parse().unwrap();
+        let others = ranges::pools().map(|pool| pool.subnet);
+        let others = others.chain([self.range, unused]);
+
+        for ring_subnet in subnets().into_iter().flatten().chain(others) {
+            let [owned, other] =
+                [one, two].map(|at| self.peers[at].durable.owned(&ring_subnet.into()));
+            let both = other.iter().find_map(|range| owned.within(range).next());
+            let seed = self.seed;
+            assert_eq!(
+                both, None,
+                "seed {seed}: host{one} and host{two} own the same range of {ring_subnet}"
+            );
         }
     }
 
@@ -770,6 +862,7 @@ impl World {
         self.faults_enabled = false;
         for at in 0..self.peers.len() {
             self.peers[at].group = 0;
+            self.free_disk(at);
             if !self.peers[at].dead && self.peers[at].allocator.is_none() {
                 self.start(at);
             }
@@ -889,6 +982,15 @@ fn schedule(seed: u64, is_traced: bool, workload: Workload) -> World {
     world
 }
 
+/// In this schedule, host2 removes all others during a partition. The epoch of host5 and host6 wins,
+/// and host2 is then taken over.
+#[test]
+fn evictions_of_a_losing_epoch_do_not_affect_the_winners() {
+    let world = schedule(5480, false, Workload::Subnets);
+    let generation = |at: usize| world.peers[at].durable.generation;
+    assert_eq!([2, 5, 6].map(generation), [1001, 1000, 1000]);
+}
+
 #[test]
 fn no_schedule_allocates_an_address_twice() {
     if let Ok(seed) = std::env::var("IPAM_SIM_SEED") {
@@ -949,7 +1051,7 @@ fn no_address_is_allocated_twice_while_hosts_are_replaced() {
             }
 
             for &host in &later {
-                if world.peers[host].allocator.is_some() {
+                if world.peers[host].allocator.is_some() && !world.peers[host].is_full {
                     world.allocate(host);
                     world.pump(host);
                 }

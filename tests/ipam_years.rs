@@ -270,6 +270,33 @@ fn later_hosts_outvote_the_first_ones_after_a_day() {
     ordinary_day(&mut world);
 }
 
+#[test]
+fn later_hosts_create_networks_as_soon_as_the_first_ones_have_died() {
+    let mut world = World::new(11, DEFAULT_RANGE, 1);
+    let mut serial = 0;
+    for _ in 0..4 {
+        world.add_host();
+    }
+    // Only then do all five have a vote.
+    world.run(DAY + HOUR);
+
+    for _ in 0..days().div_ceil(2) {
+        for host in world.running().into_iter().take(2) {
+            world.switch_off(host);
+        }
+        for host in world.running() {
+            serial += 1;
+            run_project(&mut world, host, serial, "", None);
+        }
+
+        world.run(HOUR);
+        world.add_host();
+        world.add_host();
+        ordinary_day(&mut world);
+        ordinary_day(&mut world);
+    }
+}
+
 /// Creates a network with a unique name, runs a container on it, and removes both.
 fn run_project(world: &mut World, host: usize, serial: u32, range: &str, address: Option<&str>) {
     let pool: Pool = format!("weave-local-10.90.0.0/24{range}#{serial}")

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use weave_common::warnings::{Code, Warning};
+use weave_config::AllocationInit;
 use weave_ipam::storage::Storage;
 use weave_ipam::watermark::Watermark;
 use weave_ipam::{Config, Init, Ipam, MeshCommand};
@@ -39,6 +40,7 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
         // The default depends on the swarm, which is not known yet. See `reconcile::quorum`.
         init: quorum::init(settings).unwrap_or(Init::Observer),
         takeover_after: settings.ipalloc_takeover_after,
+        may_be_stray: settings.ipalloc_init == AllocationInit::Consensus(None),
     };
 
     // A journal from a backup has forgotten which ranges this host has given away since.
@@ -66,12 +68,21 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
             // have missed a transfer. It may also take a newcomer out of the mesh again, so the
             // others must not come to depend on its share of the ring.
             let is_tentative = storage.has_original() || !ipam.has_met_others();
-            let launch_lock = is_tentative.then(|| context.paths.state());
+            let state = context.paths.state();
+            let launch_lock = is_tentative.then(|| state.clone());
             tasks.spawn(async move {
                 if let Some(lock) = launch_lock {
                     wait_for_launch(&lock).await;
                 }
                 link.connect(to_allocator).await;
+            });
+
+            // It may also put back the previous version, which must still be able to read the journal.
+            let launched = ipam.clone();
+            launched.set_may_downgrade(true);
+            tasks.spawn(async move {
+                wait_for_launch(&state).await;
+                launched.set_may_downgrade(false);
             });
             ipam
         }
@@ -79,8 +90,10 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
             let remedy = "no container can get an address from the plugin until `weave launch` \
                           has succeeded";
             let warning = Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy).outage();
-            context.warnings.set(WARNING_SUBJECT, warning);
-            Ipam::unavailable(error.to_string())
+            context
+                .warnings
+                .add_permanent(warning.about(WARNING_SUBJECT));
+            Ipam::unavailable(error)
         }
     }
 }

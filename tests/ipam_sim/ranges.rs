@@ -208,10 +208,12 @@ fn one_isolated_host_gets_a_static_address_and_the_others_name_alternatives() {
     for seed in 0..scaled(200) {
         let mut world = settled(seed);
         let wanted = IpAddr::from([10, 20, 2, world.rng.random_range(1..31)]);
+        // A host that has missed the bootstrap gets its stake meanwhile.
+        world.run(Duration::from_secs(10));
         isolate_all(&mut world);
 
         let mut users = 0;
-        for at in initial_peers(&world) {
+        for at in world.live() {
             if starts(&mut world, at, pool(2), Some(wanted)) {
                 users += 1;
                 continue;

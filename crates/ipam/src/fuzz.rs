@@ -1,7 +1,6 @@
 //! Fuzz targets for IPAM's decoders; see `tests/fuzz_corpus.rs`.
 
 use super::paxos::PaxosRecord;
-use super::ring::PeerRingState;
 use super::wire;
 
 /// Decodes IPAM messages and records.
@@ -11,5 +10,5 @@ pub fn message(bytes: &[u8]) {
         assert_eq!(again, Some(message));
     }
     let _ = wire::decode::<PaxosRecord>(bytes);
-    let _ = wire::decode::<PeerRingState>(bytes).map(|state| state.is_valid());
+    let _ = wire::decode_ring_state(bytes).map(|state| state.is_valid());
 }

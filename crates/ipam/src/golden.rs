@@ -12,8 +12,14 @@ use weave_common::types::{PeerId, SegmentId};
 use super::electorate::{Absence, Electorate};
 use super::paxos::{Ballot, PaxosRecord};
 use super::range::Range;
-use super::ring::{Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer};
-use super::wire::{self, Confirmation, Consent, Envelope, Message, RangeRequest, Refusal};
+use super::ring::{
+    Epoch, Extension, Held, Incarnation, PeerRingState, Recollection, RingId, Run,
+    TakeoverProposal, Transfer,
+};
+use super::stake::STAKES;
+use super::wire::{
+    self, Confirmation, Consent, Envelope, Message, RangeRequest, Refusal, ReserveRequest,
+};
 use super::{AddressSpace, ScopedSubnet};
 
 fn assert_value<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, value: &T) {
@@ -129,9 +135,25 @@ fn ring_state_record() {
         accepted_in: Some(10),
         electorate: 11,
         electorates: [electorate].into(),
+        extension: None,
     };
     assert_bytes("record/ring-state-key", wire::RING_STATE_KEY);
-    assert_value("record/ring-state", &record);
+    let (encode, decode) = (wire::encode_ring_state, wire::decode_ring_state);
+    assert_format("record/ring-state", &record, encode, decode);
+
+    let extension = Extension {
+        run: Run { id: 12, loaded: 13 },
+        excepted: [(7, [on_segment].into())].into_iter().collect(),
+    };
+    let extended = PeerRingState {
+        extension: Some(extension),
+        ..record.clone()
+    };
+    assert_format("record/ring-state-extended", &extended, encode, decode);
+    assert_bytes("record/ring-stakes", wire::encode(&STAKES));
+
+    // An earlier version reads the fields that it knows.
+    assert_eq!(wire::decode(&encode(&extended)), Some(record));
 }
 
 #[test]
@@ -152,6 +174,16 @@ fn messages() {
         id: 9,
         revision: 10,
     };
+    let reserve = ReserveRequest {
+        request: request.clone(),
+        free: 11,
+        due: 12,
+    };
+    let recollection = Recollection {
+        generation: 13,
+        revision: 14,
+        run: Some(15),
+    };
     let refusal = |reason| Message::Refusal { id: 1, reason };
     for (name, message) in [
         ("request", Message::RangeRequest(request)),
@@ -165,6 +197,9 @@ fn messages() {
         ("not-evicted", Message::NotEvicted(confirmation)),
         ("agreed", Message::Agreed(consent)),
         ("consent-request", Message::ConsentRequest(proposal())),
+        ("reserve-request", Message::ReserveRequest(reserve)),
+        ("reminder", Message::Reminder(recollection)),
+        ("unwritable", Message::Unwritable(16)),
     ] {
         assert_value::<Envelope>(&format!("ipam/{name}"), &(300, message));
     }

@@ -15,6 +15,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{FallocateFlags, fallocate};
 use sha2::{Digest, Sha256};
 use tracing::{debug, info, warn};
 use weave_common::store::{self, migration};
@@ -24,6 +25,10 @@ use super::{journal_v3, wire};
 
 /// The journal is compacted once it exceeds both this size in bytes and five times its snapshot.
 const COMPACTION_THRESHOLD: u64 = 4 << 20;
+
+/// The disk space in bytes that is allocated beyond the end of the journal. Swarm asks only its leader
+/// for addresses, so a full disk there would otherwise stop new tasks on all nodes at once.
+const RESERVE: u32 = 4 << 20;
 
 /// Maximum entry size in bytes. Large enough for a snapshot of several hundred thousand addresses.
 const MAX_ENTRY_SIZE: usize = 256 << 20;
@@ -41,6 +46,8 @@ pub(super) struct Journal {
     length: u64,
     /// The length in bytes of the first entry.
     snapshot_length: u64,
+    /// The length at which the reserve is to be filled up.
+    refill_at: u64,
 }
 
 impl Journal {
@@ -86,6 +93,7 @@ impl Journal {
             file: OpenOptions::new().write(true).open(&path)?,
             length: (bytes.len() - replayed.torn_length) as u64,
             snapshot_length: replayed.snapshot_length,
+            refill_at: 0,
         };
         if replayed.torn_length > 0 {
             journal.file.set_len(journal.length)?;
@@ -141,6 +149,7 @@ impl Journal {
         }
 
         self.length += entries.len() as u64;
+        self.refill();
         Ok(())
     }
 
@@ -152,6 +161,7 @@ impl Journal {
     /// Replaces the journal with a snapshot of `state`, which must reflect all appended entries.
     pub(super) fn compact(&mut self, state: &State) -> io::Result<()> {
         *self = Self::create(&self.dir, state)?;
+        self.refill();
         debug!(bytes = self.length, "compacted the IPAM journal");
         File::open(&self.dir)?.sync_all()
     }
@@ -161,6 +171,14 @@ impl Journal {
         let mut bytes = Vec::new();
         encode(&Entry::Snapshot(Box::new(state.clone())), &mut bytes);
 
+        // This also keeps out an earlier version, which would take the slots for the stake.
+        if state.has_opened_stakes() {
+            encode(&Entry::Excepted(state.excepted.clone()), &mut bytes);
+        }
+        if !state.forfeited.is_empty() {
+            encode(&Entry::Forfeited(state.forfeited.clone()), &mut bytes);
+        }
+
         let file = store::replace(&dir.join(FILE_NAME), &bytes)?;
         let length = bytes.len() as u64;
         Ok(Self {
@@ -168,7 +186,22 @@ impl Journal {
             file,
             length,
             snapshot_length: length,
+            refill_at: 0,
         })
+    }
+
+    /// Fills up the reserve once a quarter of it has been used.
+    fn refill(&mut self) {
+        if self.length < self.refill_at {
+            return;
+        }
+
+        // The journal works without a reserve, which some file systems cannot provide.
+        let flags = FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        let end = self.length.cast_signed();
+        if fallocate(&self.file, flags, end, RESERVE.into()).is_ok() {
+            self.refill_at = self.length + u64::from(RESERVE / 4);
+        }
     }
 }
 

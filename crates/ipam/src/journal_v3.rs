@@ -72,13 +72,13 @@ struct PeerRingState {
     transfers: Box<[Transfer]>,
     next_transfer: u64,
     taken: Vec<(PeerId, u64)>,
-    removed: BTreeSet<Incarnation>,
+    removed: Box<[Incarnation]>,
     takeover: Option<TakeoverProposal>,
     leaves: bool,
     held: Box<[Held]>,
     gateways: Box<[AddressKey]>,
     borrowed: Box<[AddressKey]>,
-    swarm_pools: BTreeSet<IpNet>,
+    swarm_pools: Box<[IpNet]>,
     subnets: Box<[(String, IpNet)]>,
     used: Table<ScopedSubnet, u64>,
     statics: Box<[AddressKey]>,
@@ -329,6 +329,7 @@ impl PeerRingState {
             accepted_in: None,
             electorate: 0,
             electorates: [].into(),
+            extension: None,
         }
     }
 }

@@ -18,7 +18,9 @@
 //!   step, the donor gives up the range and records the recipient. In another, the recipient
 //!   accepts it. Transfers are accepted in the order of the donor's sequence numbers, so none is
 //!   applied twice. The donor advertises a transfer until the recipient acknowledges it.
-//! - **Shares.** An `--ip-range` is divided among the slots too, by transfers.
+//! - **Stakes.** Parts of the slots move to later peers by transfers (`stake.rs`). Each peer asks
+//!   for those, and for addresses in its networks, before it needs them (`allocator/reserves.rs`).
+//! - **Shares.** An `--ip-range` is divided among the stakes too, by transfers.
 //!   See `allocator/division.rs`.
 //! - **Incarnations.** A peer starts a new incarnation when it loses its state or its ranges are
 //!   taken over. Transfers, slots and votes are bound to an incarnation, so a new one cannot
@@ -43,8 +45,8 @@
 //!   the addresses that are in use on both sides.
 //! - Rings or ring states can diverge if a partitioned network has more voters than expected, or
 //!   if a peer loses its state while no peer that knew it is reachable. This is detected as soon as
-//!   the peers connect. Both sides keep running, nothing is overwritten, and the status explains
-//!   how to recover.
+//!   the peers connect. One side then starts new incarnations (`allocator/rejoin.rs`), and the
+//!   status lists the addresses that are in use on both sides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -87,6 +89,7 @@ pub mod ring;
 mod scoped_subnet;
 mod segments;
 mod shell;
+mod stake;
 pub mod state;
 mod statics;
 mod status;
@@ -143,6 +146,9 @@ pub struct Config {
     /// How long a peer must be unreachable before a majority takes over its ranges. `None` disables
     /// automatic takeover.
     pub takeover_after: Option<Duration>,
+    /// Whether this peer may bootstrap a ring by itself only because it knows of no other, as after
+    /// it was rebuilt. It then avoids the lowest addresses, which the others are likely to use.
+    pub may_be_stray: bool,
 }
 
 impl Config {
@@ -155,6 +161,7 @@ impl Config {
             default_subnet: range.trunc(),
             init: Init::Consensus { expected: 1 },
             takeover_after: Some(TAKEOVER_AFTER),
+            may_be_stray: false,
         }
     }
 
@@ -280,11 +287,11 @@ pub struct Ipam {
 }
 
 impl Ipam {
-    /// Creates a handle whose operations all fail with `reason`, so that the daemon can run without
+    /// Creates a handle whose operations all fail with `error`, so that the daemon can run without
     /// an allocator.
-    pub fn unavailable(reason: String) -> Self {
+    pub fn unavailable(error: IpamError) -> Self {
         Self {
-            shared: Err(IpamError::Store(reason)),
+            shared: Err(error),
             segments: None,
             mesh: None,
             segment: None,
@@ -415,6 +422,13 @@ impl Ipam {
             .await
     }
 
+    /// Returns whether a snapshot lists everything that is allocated. It can then be
+    /// [applied](Self::reconcile) even if it is incomplete, because it would free nothing.
+    pub fn is_covered_by(&self, in_use: &InUse) -> bool {
+        self.with(|allocator| allocator.is_covered_by(in_use))
+            .unwrap_or_default()
+    }
+
     /// Applies a snapshot of Docker's state; see [`gc`].
     ///
     /// The snapshot must have been started at least [`gc::SNAPSHOT_INTERVAL`] after the previous
@@ -467,6 +481,19 @@ impl Ipam {
     /// Changes the bootstrap mode. Has no effect once the ring exists.
     pub fn set_init(&self, init: Init) -> Result<(), IpamError> {
         self.with(|allocator| allocator.set_init(init))
+    }
+
+    /// Sets whether an earlier version may yet replace this one, as when a launch fails. Until that
+    /// is ruled out, the journal gains nothing that such a version could not read.
+    pub fn set_may_downgrade(&self, may_downgrade: bool) {
+        // Without an allocator, nothing is written.
+        let _ = self.with(|allocator| allocator.set_may_downgrade(may_downgrade));
+    }
+
+    /// Returns how many times a swarm network has gained a free address after swarm was refused one.
+    pub fn swarm_recoveries(&self) -> u64 {
+        let recoveries = self.with(|allocator| allocator.swarm_recoveries());
+        recoveries.unwrap_or(0)
     }
 
     /// Evicts a permanently removed peer and takes over its ranges.

@@ -55,6 +55,8 @@ pub(super) struct PaxosState {
     /// This peer's own record. Its votes have been persisted.
     pub own: PaxosRecord,
     others: BTreeMap<PeerId, PaxosRecord>,
+    /// Whether a peer without a vote has published a record for the same range.
+    has_observer: bool,
 }
 
 impl PaxosState {
@@ -64,12 +66,16 @@ impl PaxosState {
             me,
             own,
             others: BTreeMap::new(),
+            has_observer: false,
         }
     }
 
     /// Updates another peer's record, or removes it if `record` is `None`.
     pub(super) fn observe(&mut self, peer: PeerId, record: Option<PaxosRecord>) {
-        // An observer's record only matters while it is waiting for the ring.
+        let is_observer = |record: &PaxosRecord| !record.is_voter && record.range == self.own.range;
+        self.has_observer |= peer != self.me && record.as_ref().is_some_and(is_observer);
+
+        // Beyond that, an observer's record only matters while it is waiting for the ring.
         if let Some(record) = record
             && peer != self.me
             && (record.is_voter || record.wanted)
@@ -113,9 +119,10 @@ impl PaxosState {
             .any(|(_, record)| record.promised != Ballot::default())
     }
 
-    /// Returns whether a request on any peer is waiting for the ring.
+    /// Returns whether a request on any peer is waiting for the ring, or an observer may need it after
+    /// the voters have died.
     pub(super) fn is_wanted(&self) -> bool {
-        self.own.wanted || self.others.values().any(|record| record.wanted)
+        self.has_observer || self.own.wanted || self.others.values().any(|record| record.wanted)
     }
 
     /// Returns the initial peers, once a quorum has accepted them in the same ballot.

@@ -17,6 +17,7 @@ use super::electorate::Electorate;
 pub use super::incarnation::Incarnation;
 use super::range::{Range, RangeSet};
 use super::scoped_subnet::ScopedSubnet;
+use super::stake::{STAKES, share_of_slots, share_of_stake};
 use super::table::Table;
 
 /// The allocatable addresses of an `--ip-range`, with their ring subnet.
@@ -123,6 +124,45 @@ pub struct Held {
     pub global: bool,
 }
 
+/// One run of a peer's daemon. In an unbroken history, no two runs publish the same revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Run {
+    /// A random number.
+    pub id: u32,
+    /// The revision in the journal when the run began.
+    pub loaded: u64,
+}
+
+/// Identifies a ring state that a peer has published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recollection {
+    pub generation: u64,
+    pub revision: u64,
+    /// The ID of the run, unless an earlier version has published or stored the ring state.
+    pub run: Option<u32>,
+}
+
+impl Recollection {
+    /// Returns whether the ring state is not in the past of the same peer at another point.
+    pub(crate) fn is_lost_by(&self, generation: u64, revision: u64, run: Option<Run>) -> bool {
+        if self.generation != generation {
+            return self.generation > generation;
+        }
+        let has_forked = |(id, run): (u32, Run)| id != run.id && self.revision > run.loaded;
+        self.revision > revision || self.run.zip(run).is_some_and(has_forked)
+    }
+}
+
+/// The fields that follow a ring state, unless it comes from an earlier version.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Extension {
+    /// The run that has published the ring state.
+    pub run: Run,
+    /// For each unacknowledged transfer of a stake, by its number, the ring subnets that it does not
+    /// extend to.
+    pub excepted: Table<u64, BTreeSet<ScopedSubnet>>,
+}
+
 /// The ring state that one peer publishes: its ranges, transfers and networks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct PeerRingState {
@@ -157,7 +197,7 @@ pub(crate) struct PeerRingState {
     /// Acknowledgements: the sequence number of the last transfer accepted from each donor.
     pub taken: Table<Incarnation, u64>,
     /// The incarnations whose ranges the peer has taken over, until they no longer matter.
-    pub removed: BTreeSet<Incarnation>,
+    pub removed: Box<[Incarnation]>,
     /// The takeover that the peer is proposing. Boxed to save memory in large rings, as it is
     /// rarely set.
     pub takeover: Option<Box<TakeoverProposal>>,
@@ -171,7 +211,7 @@ pub(crate) struct PeerRingState {
     /// Addresses borrowed by swarm tasks on the peer's host, in ascending order. May lag behind.
     pub borrowed: Box<[(ScopedSubnet, u128)]>,
     /// The subnets of swarm networks.
-    pub swarm_pools: BTreeSet<IpNet>,
+    pub swarm_pools: Box<[IpNet]>,
     /// The subnets of the peer's networks, each with its cluster-wide name or an empty string.
     pub subnets: Box<[(String, IpNet)]>,
     /// Number of owned addresses in use, per ring subnet. May lag behind.
@@ -188,6 +228,9 @@ pub(crate) struct PeerRingState {
     pub electorate: u64,
     /// That electorate, and the later ones that the peer has accepted. Usually empty without a vote.
     pub electorates: Box<[Electorate]>,
+    /// Appended by [`wire::encode_ring_state`](crate::wire::encode_ring_state).
+    #[serde(skip)]
+    pub extension: Option<Extension>,
 }
 
 impl PeerRingState {
@@ -203,18 +246,55 @@ impl PeerRingState {
     pub(crate) fn owned(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
         match self.owned_ranges.get(ring_subnet) {
             Some(ranges) => ranges.iter().copied().collect(),
-            None => slots_of(ring_subnet, &self.slots, self.slots_total),
+            None => self.share_of(Range::of_net(ring_subnet)),
         }
     }
 
-    /// Iterates over the peer's unacknowledged transfers in a ring subnet.
-    pub(super) fn transfers_in(
-        &self,
-        ring_subnet: &ScopedSubnet,
-    ) -> impl Iterator<Item = &Transfer> {
-        self.transfers
-            .iter()
-            .filter(move |transfer| transfer.ring_subnet == *ring_subnet)
+    /// Returns the part of `area` that the peer's stake stands for.
+    pub(crate) fn share_of(&self, area: Range) -> RangeSet {
+        match self.owned_ranges.get(&STAKES) {
+            Some(stake) => share_of_stake(area, stake.iter().copied(), self.slots_total),
+            None => share_of_slots(area, &self.slots, self.slots_total),
+        }
+    }
+
+    /// Returns the ring subnets that the peer's transfer of a stake does not extend to.
+    pub(super) fn excepted(&self, transfer: &Transfer) -> Option<&BTreeSet<ScopedSubnet>> {
+        self.extension.as_ref()?.excepted.get(&transfer.number)
+    }
+
+    /// Returns the peer's unacknowledged transfers in a ring subnet, including those that the
+    /// transfer of a stake implies.
+    pub(super) fn transfers_in(&self, ring_subnet: &ScopedSubnet) -> Vec<Transfer> {
+        let mut transfers = Vec::new();
+        for transfer in &self.transfers {
+            let excepted = self.excepted(transfer);
+            if transfer.ring_subnet == *ring_subnet {
+                transfers.push(transfer.clone());
+            } else if excepted.is_some_and(|excepted| !excepted.contains(ring_subnet)) {
+                let area = Range::of_net(ring_subnet);
+                for range in share_of_stake(area, [transfer.range], self.slots_total).iter() {
+                    transfers.push(Transfer {
+                        ring_subnet: *ring_subnet,
+                        range,
+                        ..*transfer
+                    });
+                }
+            }
+        }
+        transfers
+    }
+
+    pub(super) fn run(&self) -> Option<Run> {
+        self.extension.as_ref().map(|extension| extension.run)
+    }
+
+    pub(super) fn recollection(&self) -> Recollection {
+        Recollection {
+            generation: self.generation,
+            revision: self.revision,
+            run: self.run().map(|run| run.id),
+        }
     }
 
     /// Returns whether the peer has accepted a transfer before an absence in `electorate` began, and
@@ -267,17 +347,6 @@ impl PeerRingState {
             && are_slots_valid
             && are_divisions_valid
     }
-}
-
-/// Returns the addresses that `slots` cover in a ring subnet.
-pub(super) fn slots_of(ring_subnet: &IpNet, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
-    share_of(Range::of_net(ring_subnet), slots, total)
-}
-
-/// Returns the part of `range` that belongs to `slots`, out of `total`.
-pub(crate) fn share_of(range: Range, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
-    let slots = slots.iter();
-    slots.filter_map(|&slot| range.slot(slot, total)).collect()
 }
 
 /// Counts the distinct slots below `total` in `sets`.
@@ -462,7 +531,7 @@ pub(super) mod tests {
                         .collect(),
                     next_transfer: 9,
                     taken: Table::from_iter([]),
-                    removed: BTreeSet::new(),
+                    removed: [].into(),
                     takeover: None,
                     leaves: false,
                     held: [].into(),
@@ -475,6 +544,7 @@ pub(super) mod tests {
                     divided: [((ring_subnet, range(16, 15)), true)].into(),
                     joined: 0,
                     accepted_in: None,
+                    extension: None,
                     electorate: 0,
                     electorates: [].into(),
                 }
@@ -515,7 +585,7 @@ pub(super) mod tests {
         let ring_subnet: IpNet = "fd00::/64".parse().unwrap();
         let all: RangeSet = (0..3u16)
             .flat_map(|slot| {
-                slots_of(&ring_subnet, &[slot].into(), 3)
+                share_of_slots(Range::of_net(&ring_subnet), &[slot].into(), 3)
                     .iter()
                     .collect::<Vec<_>>()
             })

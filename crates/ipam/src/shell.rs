@@ -95,6 +95,7 @@ impl Ipam {
         // If not, the allocator starts another incarnation once it learns of that one.
         let initial_state = || State::new(config.me, config.range, unix_time().as_millis() as u64);
         let (journal, state) = Journal::open(dir, initial_state).map_err(store_error)?;
+        let written_revision = state.revision;
         let (shared, wake_ups) = Shared::new(config, state);
 
         // The thread and the task hold weak references, so that neither keeps the allocator alive.
@@ -103,6 +104,7 @@ impl Ipam {
             journal,
             mesh: Box::new(mesh),
             is_failing: false,
+            written_revision,
         };
         std::thread::Builder::new()
             .name("ipam".to_owned())
@@ -335,6 +337,7 @@ impl Shell {
             }
         }
 
+        batch.revision = self.allocator.state().revision;
         batch.before_reset = self.allocator.take_before_reset();
         batch
     }
@@ -365,7 +368,7 @@ impl Shell {
     ///
     /// New allocations and `weave reset` are rolled back. Other changes stay in memory and are
     /// written later.
-    fn refuse_all(&mut self, error: &str, unwritten: Batch) {
+    fn refuse_all(&mut self, error: &str, unwritten: Batch, written_revision: u64) {
         // Requests that arrived during the write may depend on the unwritten entries.
         let later = self.collect();
 
@@ -377,7 +380,8 @@ impl Shell {
                 self.allocator.roll_back(granted);
             }
         }
-        self.allocator.store_failed(error.to_owned());
+        self.allocator
+            .store_failed(error.to_owned(), written_revision);
 
         for caller in std::mem::take(&mut self.callers).into_values() {
             // The caller may have been cancelled.
@@ -392,6 +396,8 @@ struct Batch {
     entries: Vec<u8>,
     commands: Vec<MeshCommand>,
     responses: Vec<(u64, Response)>,
+    /// The revision of the ring state after the entries.
+    revision: u64,
     /// The state before `weave reset`, if the batch contains a reset.
     before_reset: Option<Box<State>>,
 }
@@ -404,6 +410,8 @@ struct JournalWriter {
     mesh: Box<dyn Fn(MeshCommand) + Send>,
     /// Whether the last write failed.
     is_failing: bool,
+    /// The revision of the ring state that was last written, and so published, before any failure.
+    written_revision: u64,
 }
 
 impl JournalWriter {
@@ -423,6 +431,10 @@ impl JournalWriter {
 
     /// Handles timers and performs one batch of actions. Returns the time until the next timer.
     fn run_once(&mut self, shared: &Shared) -> Duration {
+        if self.is_failing {
+            let responses = shared.lock().allocator.take_unwritten_responses();
+            responses.into_iter().for_each(&self.mesh);
+        }
         let (batch, snapshot) = self.next_batch(shared);
 
         // The lock is not held during the write, so that the next batch can accumulate.
@@ -431,7 +443,9 @@ impl JournalWriter {
                 warn!("failed to write the IPAM journal, suspending address allocation: {error}");
                 self.is_failing = true;
             }
-            shared.lock().refuse_all(&error.to_string(), batch);
+            shared
+                .lock()
+                .refuse_all(&error.to_string(), batch, self.written_revision);
             return Duration::ZERO;
         }
 
@@ -443,6 +457,8 @@ impl JournalWriter {
             info!("the IPAM journal is writable again, resuming address allocation");
             self.is_failing = false;
             shared.with(|shell| shell.allocator.store_recovered());
+        } else {
+            self.written_revision = batch.revision;
         }
         if !batch.responses.is_empty() {
             shared.with(|shell| {
@@ -537,6 +553,7 @@ mod tests {
             journal,
             mesh: Box::new(drop),
             is_failing: false,
+            written_revision: 0,
         };
         let ipam = Ipam {
             shared: Ok(shared),

@@ -20,10 +20,11 @@ use super::paxos::Ballot;
 use super::pools::Pool;
 use super::range::{Range, RangeSet, address, number};
 use super::ring::{
-    Epoch, Held, Incarnation, PeerRingState, PoolRange, RingId, TakeoverProposal, Transfer,
-    slots_of,
+    Epoch, Extension, Held, Incarnation, PeerRingState, PoolRange, RingId, Run, TakeoverProposal,
+    Transfer,
 };
 use super::scoped_subnet::ScopedSubnet;
+use super::stake::{STAKES, share_of_slots, share_of_stake};
 use super::statics::StaticAddresses;
 use super::table::Table;
 use super::{AddressSpace, Config, wire};
@@ -61,13 +62,13 @@ impl StoredPeerState {
     pub(super) fn of(peer_state: &PeerRingState) -> Self {
         Self {
             revision: peer_state.revision,
-            peer_state: Vec::from(wire::encode(&peer_state.without_volatile())).into(),
+            peer_state: Vec::from(wire::encode_ring_state(&peer_state.without_volatile())).into(),
         }
     }
 
     /// Decodes the ring state. Returns `None` if it is malformed.
     pub(super) fn peer_state(&self) -> Option<PeerRingState> {
-        wire::decode(&self.peer_state)
+        wire::decode_ring_state(&self.peer_state)
     }
 }
 
@@ -149,6 +150,14 @@ pub struct State {
     pub bindings: BTreeMap<u32, Binding>,
     /// The ranges that are divided among the slots.
     pub divisions: Divisions,
+    /// For each transfer of a stake in `transfers`, the ring subnets that it does not extend to.
+    /// The journal has these in [`Entry::Excepted`], after the snapshot.
+    #[serde(skip)]
+    pub excepted: BTreeMap<u64, BTreeSet<ScopedSubnet>>,
+    /// The static addresses that this peer owned in an outdated journal, until they have an owner
+    /// again. The journal has these in [`Entry::Forfeited`], after the snapshot.
+    #[serde(skip)]
+    pub forfeited: BTreeSet<AddressKey>,
 }
 
 /// A journal entry: one atomic change to the durable state.
@@ -226,12 +235,20 @@ pub enum Entry {
     Divide(PoolRange, bool),
     /// No peer has a network with the divided range.
     Undivide(PoolRange),
-    /// This peer does not use the ring subnet, in which it owns exactly its slots.
+    /// This peer does not use the ring subnet, in which it owns exactly its stake.
     Close(ScopedSubnet),
     /// This peer proposed or accepted an electorate.
     AcceptElectorate(Electorate),
     /// At this time, this peer learned that the electorate was chosen.
     AdoptElectorate(Electorate, Reading),
+    /// A part of this peer's stake was transferred to another peer.
+    DonateStake(Transfer),
+    /// The transfer of a stake was accepted, which does not extend to these ring subnets.
+    AcceptStake(Incarnation, Transfer, BTreeSet<ScopedSubnet>),
+    /// Completes a snapshot with [`State::excepted`].
+    Excepted(BTreeMap<u64, BTreeSet<ScopedSubnet>>),
+    /// Replaces [`State::forfeited`].
+    Forfeited(BTreeSet<AddressKey>),
 }
 
 impl State {
@@ -270,6 +287,8 @@ impl State {
             statics: StaticAddresses::default(),
             bindings: BTreeMap::new(),
             divisions: Divisions::default(),
+            excepted: BTreeMap::new(),
+            forfeited: BTreeSet::new(),
         }
     }
 
@@ -302,6 +321,7 @@ impl State {
             }
             Entry::JoinRing(ring_info) => self.join_ring(ring_info),
             Entry::NewIncarnation(generation) => self.start_incarnation(*generation),
+            Entry::Forfeited(keys) => self.forfeited.clone_from(keys),
             Entry::Leave => self.leaves = true,
             Entry::Stay => self.leaves = false,
             Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
@@ -341,6 +361,11 @@ impl State {
             Entry::Donate(transfer) => self.donate(transfer),
             Entry::Accept(donor, transfers) => self.accept(*donor, transfers),
             Entry::Acknowledged(recipient, number) => self.acknowledge(*recipient, *number),
+            Entry::DonateStake(transfer) => self.donate_stake(transfer),
+            Entry::AcceptStake(donor, transfer, excepted) => {
+                self.accept_stake(*donor, transfer, excepted);
+            }
+            Entry::Excepted(excepted) => self.excepted.clone_from(excepted),
 
             // Takeovers.
             Entry::Agree(proposal) => self.agreed = Some(*proposal),
@@ -361,6 +386,10 @@ impl State {
             Entry::Snapshot(state) => *self = State::clone(state),
             Entry::Started => {}
         }
+
+        let transfers = &self.transfers;
+        self.excepted
+            .retain(|number, _| transfers.iter().any(|one| one.number == *number));
 
         if is_public {
             self.revision += 1;
@@ -384,6 +413,8 @@ impl State {
             | Entry::Unbind(_)
             | Entry::Borrow(..)
             | Entry::Network(..)
+            | Entry::Excepted(_)
+            | Entry::Forfeited(_)
             | Entry::StoredPeerState(..) => false,
             Entry::Contact(_) => self.accepted_in.is_some(),
             // This peer's own proposals are published in its ring state.
@@ -462,13 +493,35 @@ impl State {
 
     /// Returns this peer's ranges in a ring subnet, whether or not it has opened the subnet.
     pub fn owned(&self, ring_subnet: &ScopedSubnet) -> Cow<'_, RangeSet> {
-        match (self.owned_ranges.get(ring_subnet), &self.ring_info) {
-            (Some(owned), _) => Cow::Borrowed(owned),
-            (None, Some(ring_info)) => {
-                Cow::Owned(slots_of(ring_subnet, &ring_info.slots, ring_info.total))
-            }
-            (None, None) => Cow::default(),
+        match self.owned_ranges.get(ring_subnet) {
+            Some(owned) => Cow::Borrowed(owned),
+            None => Cow::Owned(self.share_of(Range::of_net(ring_subnet))),
         }
+    }
+
+    /// Returns the part of `area` that this peer's stake stands for.
+    pub(super) fn share_of(&self, area: Range) -> RangeSet {
+        match (self.owned_ranges.get(&STAKES), &self.ring_info) {
+            (_, None) => RangeSet::default(),
+            (Some(stake), Some(ring_info)) => share_of_stake(area, stake.iter(), ring_info.total),
+            (None, Some(ring_info)) => share_of_slots(area, &ring_info.slots, ring_info.total),
+        }
+    }
+
+    /// Returns the number of slots in the ring, or 0 without one.
+    pub(super) fn total_slots(&self) -> u16 {
+        self.ring_info.as_ref().map_or(0, |ring| ring.total)
+    }
+
+    /// Iterates over the real ring subnets that this peer has opened.
+    pub(super) fn opened(&self) -> impl Iterator<Item = ScopedSubnet> {
+        let ring_subnets = self.owned_ranges.keys().copied();
+        ring_subnets.filter(|ring_subnet| *ring_subnet != STAKES)
+    }
+
+    /// Returns whether this peer's stake may differ from its slots.
+    pub(super) fn has_opened_stakes(&self) -> bool {
+        self.owned_ranges.contains_key(&STAKES)
     }
 
     /// Returns whether other peers may depend on this incarnation, because it has owned ranges,
@@ -518,12 +571,10 @@ impl State {
 
     /// Returns whether closing a ring subnet would change nothing but the size of the ring state.
     pub(super) fn can_close(&self, ring_subnet: &ScopedSubnet) -> bool {
-        let Some(ring_info) = &self.ring_info else {
-            return false;
-        };
-        let initial = slots_of(ring_subnet, &ring_info.slots, ring_info.total);
+        let initial = self.share_of(Range::of_net(ring_subnet));
         let mut transfers = self.transfers.iter();
-        self.owned_ranges.get(ring_subnet) == Some(&initial)
+        self.ring_info.is_some()
+            && self.owned_ranges.get(ring_subnet) == Some(&initial)
             && !transfers.any(|transfer| transfer.ring_subnet == *ring_subnet)
     }
 
@@ -710,7 +761,7 @@ impl State {
     }
 
     /// Builds the ring state to publish. Returns `None` before the ring is bootstrapped.
-    pub(super) fn to_peer_state(&self, config: &Config) -> Option<PeerRingState> {
+    pub(super) fn to_peer_state(&self, config: &Config, run: Run) -> Option<PeerRingState> {
         let ring_info = self.ring_info.as_ref()?;
 
         let owned_ranges = self
@@ -750,13 +801,13 @@ impl State {
             next_transfer: self.next_transfer,
             taken: self.taken.iter().map(|(donor, n)| (*donor, *n)).collect(),
             // Evictions that were learned from other peers are advertised by those peers.
-            removed: self.announced.clone(),
+            removed: self.announced.iter().copied().collect(),
             takeover: self.own_proposal().map(Box::new),
             leaves: self.leaves,
             held: self.held().collect(),
             gateways: gateways.collect(),
             borrowed: self.borrowed.iter().copied().collect(),
-            swarm_pools: self.swarm_pools.clone(),
+            swarm_pools: self.swarm_pools.iter().copied().collect(),
             subnets: self.subnets.iter().cloned().collect(),
             used: used_counts.collect(),
             statics: self.statics.iter().copied().collect(),
@@ -765,18 +816,21 @@ impl State {
             accepted_in: self.accepted_in,
             electorate: electorates.current.number,
             electorates: advertised.into(),
+            extension: Some(Extension {
+                run,
+                excepted: self.excepted.clone().into_iter().collect(),
+            }),
         })
     }
 
-    /// Returns this peer's ranges in a ring subnet for changing. On first use, they are its slots.
+    /// Returns this peer's ranges in a ring subnet for changing. On first use, they follow from its
+    /// stake.
     fn open(&mut self, ring_subnet: &ScopedSubnet) -> &mut RangeSet {
-        let initial_ranges = || match &self.ring_info {
-            Some(ring_info) => slots_of(ring_subnet, &ring_info.slots, ring_info.total),
-            None => RangeSet::default(),
-        };
-        self.owned_ranges
-            .entry(*ring_subnet)
-            .or_insert_with(initial_ranges)
+        if !self.owned_ranges.contains_key(ring_subnet) {
+            let initial = self.share_of(Range::of_net(ring_subnet));
+            self.owned_ranges.insert(*ring_subnet, initial);
+        }
+        self.owned_ranges.entry(*ring_subnet).or_default()
     }
 
     fn join_ring(&mut self, ring_info: &RingInfo) {
@@ -786,7 +840,8 @@ impl State {
             None => ring_info.slots.clone(),
         };
         for (ring_subnet, owned) in &mut self.owned_ranges {
-            owned.extend(slots_of(ring_subnet, &new_slots, ring_info.total).iter());
+            let area = Range::of_net(ring_subnet);
+            owned.extend(share_of_slots(area, &new_slots, ring_info.total).iter());
         }
 
         self.ring_info = Some(ring_info.clone());
@@ -916,6 +971,38 @@ impl State {
         }
     }
 
+    fn donate_stake(&mut self, transfer: &Transfer) {
+        // A claimed address becomes this peer's with a stake, which does not open its subnet.
+        for ring_subnet in Vec::from_iter(self.used.keys().copied()) {
+            self.open(&ring_subnet);
+        }
+
+        let opened = self.opened().collect();
+        self.excepted.insert(transfer.number, opened);
+        self.donate(transfer);
+    }
+
+    fn accept_stake(
+        &mut self,
+        donor: Incarnation,
+        transfer: &Transfer,
+        excepted: &BTreeSet<ScopedSubnet>,
+    ) {
+        // Once a subnet is open, the stake no longer decides what this peer owns there.
+        for ring_subnet in excepted {
+            self.open(ring_subnet);
+        }
+
+        let total = self.total_slots();
+        for (ring_subnet, owned) in &mut self.owned_ranges {
+            if *ring_subnet != STAKES && !excepted.contains(ring_subnet) {
+                let area = Range::of_net(ring_subnet);
+                owned.extend(share_of_stake(area, [transfer.range], total).iter());
+            }
+        }
+        self.accept(donor, std::slice::from_ref(transfer));
+    }
+
     fn acknowledge(&mut self, recipient: Incarnation, number: u64) {
         self.transfers
             .retain(|transfer| transfer.to != recipient || transfer.number > number);
@@ -926,8 +1013,11 @@ impl State {
         slots: &BTreeSet<u16>,
         owned_ranges: &BTreeMap<ScopedSubnet, RangeSet>,
     ) {
-        // Open the subnets before adding the slots: `owned_ranges` already lists what the new slots
-        // contribute to them.
+        // Open the subnets before adding to the stake: `owned_ranges` already lists what that
+        // contributes to them.
+        for ring_subnet in owned_ranges.keys() {
+            self.open(ring_subnet);
+        }
         for (ring_subnet, ranges) in owned_ranges {
             self.open(ring_subnet).extend(ranges.iter());
         }
@@ -964,6 +1054,9 @@ impl State {
         if let Some(ring_info) = &mut self.ring_info {
             ring_info.epoch = epoch;
         }
+
+        // The takeover may have given these an owner, whose ring state is not stored yet.
+        self.forfeited.clear();
 
         // The epoch itself keeps an evicted peer out, so only its votes need a record.
         let electorates = &self.electorates;

@@ -2,7 +2,8 @@
 //!
 //! This happens when another host's Engine assigns a network's addresses itself, or when the ring
 //! has just been recreated. The network driver would reject such an address, or take it away from
-//! its current user.
+//! its current user. The addresses of a host that has been taken over are skipped too, since it may
+//! only be cut off.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -14,7 +14,6 @@ use tracing::{debug, warn};
 use weave_common::store::{Discard, Document, Store};
 
 use super::journal::Journal;
-use super::ring::PeerRingState;
 use super::{MeshCommand, wire};
 
 /// The watermark. Without it, any journal counts as current, as after a reboot.
@@ -42,7 +41,7 @@ impl Watermark {
     pub fn observe(&self, command: &MeshCommand) {
         if let MeshCommand::Publish(records) = command
             && let Some(value) = records.get(wire::RING_STATE_KEY)
-            && let Some(published) = wire::decode::<PeerRingState>(value)
+            && let Some(published) = wire::decode_ring_state(value)
         {
             self.save(published.generation, published.revision);
         }

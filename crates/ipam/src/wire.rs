@@ -8,7 +8,7 @@ use weave_mesh::Records;
 
 use super::AddressSpace;
 use super::range::Range;
-use super::ring::{Epoch, Incarnation, RingId, TakeoverProposal};
+use super::ring::{Epoch, Incarnation, PeerRingState, Recollection, RingId, TakeoverProposal};
 use super::scoped_subnet::ScopedSubnet;
 
 /// The format version. Records and messages with a different version are ignored.
@@ -41,6 +41,22 @@ pub(crate) enum Message {
     /// Asks for consent to a takeover that starts a new epoch. The sender does not complete it
     /// without that consent.
     ConsentRequest(TakeoverProposal),
+    /// Requests a transfer that nothing is waiting for yet. It is never refused, only ignored.
+    ReserveRequest(ReserveRequest),
+    /// Names the latest ring state of the recipient that the sender knows.
+    Reminder(Recollection),
+    /// Says that the sender cannot consent to anything until its ring state is past this revision.
+    Unwritable(u64),
+}
+
+/// A request for addresses in advance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReserveRequest {
+    pub request: RangeRequest,
+    /// The number of free addresses that the requester has in the range.
+    pub free: u128,
+    /// The most that it wants.
+    pub due: u128,
 }
 
 /// A request to transfer a single address, or any part of a larger range.
@@ -106,6 +122,21 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode_prefix(bytes).map(|(value, _)| value)
 }
 
+/// Encodes a ring state with its extension.
+pub(crate) fn encode_ring_state(peer_state: &PeerRingState) -> Bytes {
+    match &peer_state.extension {
+        Some(extension) => encode(&(peer_state, extension)),
+        None => encode(peer_state),
+    }
+}
+
+/// Like [`decode`], for a ring state with or without an extension.
+pub(crate) fn decode_ring_state(bytes: &[u8]) -> Option<PeerRingState> {
+    let (mut peer_state, rest) = decode_prefix::<PeerRingState>(bytes)?;
+    peer_state.extension = postcard::from_bytes(rest).ok();
+    Some(peer_state)
+}
+
 /// Like [`decode`], but rejects unknown fields. Compacting the journal would silently drop them.
 pub(crate) fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     match decode_prefix(bytes)? {
@@ -141,7 +172,6 @@ mod tests {
     use super::super::ring::tests::any_peer_state;
     use super::*;
     use crate::paxos::PaxosRecord;
-    use crate::ring::PeerRingState;
 
     proptest! {
         #[test]
@@ -151,7 +181,7 @@ mod tests {
 
         #[test]
         fn decoding_never_panics(value in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode::<PeerRingState>(&value).map(|peer_state| peer_state.is_valid());
+            let _ = decode_ring_state(&value).map(|peer_state| peer_state.is_valid());
             let _ = decode::<Envelope>(&value);
             let _ = decode::<PaxosRecord>(&value);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use weave_attach::Attachments;
 use weave_config::LegacySocket;
 use weave_docker::engine::{Engine, EngineError};
@@ -21,6 +21,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time between snapshots of Docker's addresses while nothing is waiting to be freed. Together with
 /// the allocator's grace period, a leaked address is reclaimed within 70 s.
 const IDLE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Time between complete snapshots while the running containers account for all allocations. These
+/// find only endpoints that have outlived their container, and whose address is considered free.
+const COMPLETE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The dependencies of [`reconcile`].
 #[derive(Debug)]
@@ -42,8 +46,10 @@ pub(super) async fn reconcile(deps: Dependencies) {
     }
 
     let drivers = driver_names(&deps).await;
+    let mut complete_due = Instant::now();
     loop {
-        let in_use = match snapshot(&deps, &drivers).await {
+        let must_be_complete = Instant::now() >= complete_due;
+        let in_use = match snapshot(&deps, &drivers, must_be_complete).await {
             Ok(in_use) => in_use,
             Err(error) => {
                 tracing::debug!(%error, "failed to list the addresses that Docker uses");
@@ -51,6 +57,9 @@ pub(super) async fn reconcile(deps: Dependencies) {
                 continue;
             }
         };
+        if must_be_complete {
+            complete_due = Instant::now() + COMPLETE_SNAPSHOT_INTERVAL;
+        }
 
         // This fails only once the allocator has stopped.
         let Ok(outcome) = ipam.reconcile(&in_use) else {
@@ -94,7 +103,11 @@ async fn driver_names(deps: &Dependencies) -> BTreeSet<String> {
 }
 
 /// Takes a snapshot of the addresses that Docker, attachments and endpoints use.
-async fn snapshot(deps: &Dependencies, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
+async fn snapshot(
+    deps: &Dependencies,
+    drivers: &BTreeSet<String>,
+    must_be_complete: bool,
+) -> Result<InUse, EngineError> {
     // Before the mirror has its first responses, every address would look unused.
     let mut docker = deps.docker.clone();
     let swarm = match docker.swarm.wait_for(Option::is_some).await {
@@ -107,7 +120,9 @@ async fn snapshot(deps: &Dependencies, drivers: &BTreeSet<String>) -> Result<InU
         return std::future::pending().await;
     };
 
-    let mut in_use = addresses_in_use::snapshot(&deps.engine, &containers, &swarm, drivers).await?;
+    let is_enough = |in_use: &InUse| !must_be_complete && deps.ipam.is_covered_by(in_use);
+    let mut in_use =
+        addresses_in_use::snapshot(&deps.engine, &containers, &swarm, drivers, is_enough).await?;
 
     // Docker knows neither the attachments, nor the endpoints whose deletion we have missed.
     in_use.containers.extend(deps.attachments.holders());

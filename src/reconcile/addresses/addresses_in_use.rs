@@ -1,6 +1,6 @@
 //! Snapshots of the addresses that Docker uses, on this host and in its swarm.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -15,6 +15,10 @@ const BUILT_IN_IPAM: [&str; 3] = ["", "default", "null"];
 
 /// Takes a snapshot of the networks whose IPAM driver is one of `drivers`.
 ///
+/// Only inspecting a network shows the endpoints of containers that are not running, such as those
+/// that are still starting. That takes a request for each network, so it is left out if the rest of
+/// the snapshot `is_enough`.
+///
 /// # Errors
 /// If the Engine does not list its networks or their endpoints. If only the swarm cannot be
 /// queried, the snapshot has [`SwarmUsage::Unknown`].
@@ -23,10 +27,16 @@ pub(super) async fn snapshot(
     containers: &Containers,
     swarm: &Swarm,
     drivers: &BTreeSet<String>,
+    is_enough: impl FnOnce(&InUse) -> bool,
 ) -> Result<InUse, EngineError> {
     let mut in_use = InUse::default();
+    let mut running = BTreeMap::<&str, Vec<IpAddr>>::new();
     for container in containers.running() {
         in_use.containers.insert(container.id.clone());
+        for attachment in &container.attachments {
+            let addresses = running.entry(&attachment.network_id).or_default();
+            addresses.extend(attachment.addresses());
+        }
     }
 
     let mut ours = Vec::new();
@@ -35,10 +45,8 @@ pub(super) async fn snapshot(
 
         if drivers.contains(&network.ipam.driver) {
             let segment = named_segment(&network, drivers);
-
-            // Unlike the container list, this includes containers that are still starting.
-            let details = found(engine.network(&network.id).await)?.unwrap_or_default();
-            add_endpoints(&mut in_use, &network, segment.clone(), &details, containers);
+            let addresses = running.remove(network.id.as_str()).unwrap_or_default();
+            add_endpoints(&mut in_use, &network, segment.clone(), addresses);
             add_network(&mut in_use, &network, segment);
             ours.push(network);
         } else if !BUILT_IN_IPAM.contains(&network.ipam.driver.as_str()) {
@@ -54,29 +62,26 @@ pub(super) async fn snapshot(
         Ok(usage) => in_use.swarm = usage,
         Err(error) => tracing::debug!(%error, "failed to list the swarm's addresses"),
     }
+
+    if !is_enough(&in_use) {
+        for network in &ours {
+            let details = found(engine.network(&network.id).await)?.unwrap_or_default();
+            let endpoints = details.containers.values();
+            let addresses = endpoints.flat_map(|endpoint| endpoint.addresses());
+            let segment = named_segment(network, drivers);
+            add_endpoints(&mut in_use, network, segment, addresses);
+        }
+    }
     Ok(in_use)
 }
 
-/// Adds the addresses of this host's endpoints on `network`, which was inspected as `details`.
+/// Adds the addresses of this host's endpoints on `network`.
 fn add_endpoints(
     in_use: &mut InUse,
     network: &Network,
     segment: Option<SegmentId>,
-    details: &Network,
-    containers: &Containers,
+    addresses: impl IntoIterator<Item = IpAddr>,
 ) {
-    let mut addresses = Vec::new();
-    for endpoint in details.containers.values() {
-        addresses.extend(endpoint.addresses());
-    }
-    for container in containers.running() {
-        for attachment in &container.attachments {
-            if attachment.network_id == network.id {
-                addresses.extend(attachment.addresses());
-            }
-        }
-    }
-
     let addresses = addresses
         .into_iter()
         .filter_map(|address| with_subnet(network, address));
@@ -286,7 +291,7 @@ mod tests {
             ..Swarm::default()
         };
         let (containers, drivers) = (Containers::of_list(containers), ["x".to_owned()].into());
-        let in_use = snapshot(&engine, &containers, &swarm, &drivers).await;
+        let in_use = snapshot(&engine, &containers, &swarm, &drivers, |_| false).await;
         in_use.unwrap()
     }
 
@@ -322,6 +327,21 @@ mod tests {
         ];
         let pools = pools.map(|pool| pool.parse().unwrap());
         assert!(in_use.networks.contains(&pools.into()));
+    }
+
+    #[tokio::test]
+    async fn no_network_is_inspected_if_the_running_containers_are_enough() {
+        let fake = FakeEngine::start(None, [("/networks", NETWORKS)]);
+        let engine = fake.engine().with_timeout(std::time::Duration::MAX);
+        let (containers, drivers) = (Containers::of_list(CONTAINERS), ["x".to_owned()].into());
+        let is_enough = |in_use: &InUse| in_use.local == pairs(["10.5.0.2/16", "fd00::2/64"]);
+
+        let swarm = Swarm::default();
+        let in_use = snapshot(&engine, &containers, &swarm, &drivers, is_enough).await;
+        in_use.unwrap();
+        let mut requests = fake.requests();
+        requests.retain(|path| path.contains("/networks/"));
+        assert_eq!(requests, [""; 0]);
     }
 
     #[tokio::test]

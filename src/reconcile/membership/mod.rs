@@ -4,6 +4,7 @@ pub(crate) mod certificate;
 mod node_eviction;
 mod peers_file;
 pub(crate) mod quorum;
+mod rebuilt_hosts;
 mod removed_hosts;
 mod swarm_nodes;
 
@@ -32,6 +33,14 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         daemon.ipam.clone(),
         daemon.warnings.clone(),
     ));
+    if let Some(takeover_after) = daemon.settings.ipalloc_takeover_after {
+        tasks.spawn(rebuilt_hosts::reclaim(
+            daemon.mesh.clone(),
+            daemon.ipam.clone(),
+            daemon.store.clone(),
+            takeover_after,
+        ));
+    }
     tasks.spawn(peers_file::watch(
         daemon.mesh.clone(),
         daemon.store.clone(),

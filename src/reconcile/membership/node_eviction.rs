@@ -1,7 +1,6 @@
 //! Reclaims the IP ranges of nodes that were removed from the swarm.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
@@ -10,14 +9,15 @@ use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::mirror::Mirror;
 use weave_ipam::{Ipam, IpamError};
-use weave_mesh::{Mesh, PeerStatus};
+use weave_mesh::{Candidate, Mesh, PeerStatus};
 
-use super::swarm_nodes::SwarmNodes;
-
-const SUBJECT: &str = "removed nodes";
+use super::swarm_nodes::{Former, SwarmNodes};
 
 /// Interval between checks while a removal is pending.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between checks while the peer of a node is unknown. It may not have been launched yet.
+const IDENTIFY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long the mesh gets to reconnect after a restart. Until then every peer looks unreachable.
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
@@ -44,6 +44,7 @@ pub(super) async fn retire_nodes(
     store: Store,
     warnings: Warnings,
 ) {
+    let source = warnings.source("removed nodes");
     let mut swarm = docker.swarm;
     let mut nodes = SwarmNodes::load(store);
     let mut removals = Removals::default();
@@ -52,20 +53,29 @@ pub(super) async fn retire_nodes(
     mesh.set_swarm_nodes(nodes.ids());
     let started = Instant::now();
 
+    let mut is_identifying = false;
     loop {
         tokio::select! {
             changed = swarm.changed() => if changed.is_err() { return },
             () = sleep(CHECK_INTERVAL), if !nodes.removed().is_empty() => {}
+            () = sleep(IDENTIFY_INTERVAL), if is_identifying => {}
         }
 
-        let has_list = match swarm.borrow_and_update().as_ref() {
-            Some(swarm) => nodes.follow(swarm),
-            None => false,
+        let down = match swarm.borrow_and_update().as_ref() {
+            Some(swarm) if nodes.follow(swarm) => Some(swarm.down()),
+            _ => None,
         };
+        if let Some(down) = &down {
+            nodes.identify(down, &mesh.status().peers);
+        }
+        is_identifying = down
+            .as_ref()
+            .is_some_and(|down| nodes.has_unidentified(down));
+
         // Without a current list, a removed host may have rejoined unnoticed.
-        if !has_list || nodes.removed().is_empty() || started.elapsed() < RECONNECT_GRACE {
+        if down.is_none() || nodes.removed().is_empty() || started.elapsed() < RECONNECT_GRACE {
             removals = Removals::default();
-            warnings.clear(SUBJECT);
+            source.clear();
             continue;
         }
 
@@ -73,71 +83,69 @@ pub(super) async fn retire_nodes(
         // A mesh that does not check swarm certificates would admit the host again.
         let may_return = !status.swarm;
         let mut failure = None;
-        for action in removals.poll(nodes.removed(), &status.peers, may_return, Instant::now()) {
+        for action in removals.poll(&nodes, &status.peers, may_return, Instant::now()) {
             match action {
-                Action::Evict(peer, address) => match ipam.remove_peer(peer).await {
+                Action::Evict(peer, node) => match ipam.remove_peer(peer).await {
                     Ok(()) => {
-                        tracing::debug!(%peer, %address, "evicted a removed node");
+                        tracing::debug!(%peer, %node, "evicted a removed node");
                         mesh.forget(peer);
-                        nodes.forget_removed(address);
+                        nodes.forget_removed(node);
                     }
-                    Err(error) => failure = Some(eviction_warning(address, &error)),
+                    Err(error) => failure = Some(eviction_warning(node, &error)),
                 },
-                Action::Forget(address) => {
-                    tracing::debug!(%address, "removed node is running or unknown; not evicting");
-                    nodes.forget_removed(address);
+                Action::Forget(node) => {
+                    tracing::debug!(%node, "removed node is running or unknown; not evicting");
+                    nodes.forget_removed(node);
                 }
             }
         }
-        warnings.note(SUBJECT, failure);
+        source.replace(failure);
     }
 }
 
-fn eviction_warning(node: IpAddr, error: &IpamError) -> Warning {
+fn eviction_warning(node: Former, error: &IpamError) -> Warning {
     let message = format!("the addresses of the removed node {node} are not free yet: {error}");
     Warning::new(Code::NO_ADDRESSES, message, "the daemon keeps retrying")
 }
 
-/// The action to take for the removed node with this address.
+/// The action to take for a removed node.
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
     /// Take over the ranges of its peer.
-    Evict(PeerId, IpAddr),
+    Evict(PeerId, Former),
     /// Stop tracking the removal.
-    Forget(IpAddr),
+    Forget(Former),
 }
 
 /// Decides which peers of removed nodes are gone for good.
 #[derive(Debug, Default)]
 struct Removals {
-    removed_since: BTreeMap<IpAddr, Instant>,
+    removed_since: BTreeMap<Former, Instant>,
     unreachable_since: BTreeMap<PeerId, Instant>,
 }
 
 impl Removals {
-    /// Returns the actions that are due for the `removed` addresses.
+    /// Returns the actions that are due for the removed nodes.
     ///
     /// `may_return` is true if the mesh admits hosts that are not in the swarm.
     fn poll(
         &mut self,
-        removed: &BTreeSet<IpAddr>,
+        nodes: &SwarmNodes,
         peers: &[PeerStatus],
         may_return: bool,
         now: Instant,
     ) -> Vec<Action> {
-        self.removed_since
-            .retain(|address, _| removed.contains(address));
+        let removed = nodes.removed();
+        self.removed_since.retain(|node, _| removed.contains(node));
         let was_unreachable = std::mem::take(&mut self.unreachable_since);
 
         let mut actions = Vec::new();
-        for &address in removed {
-            let age = now - *self.removed_since.entry(address).or_insert(now);
-            let has_address = |peer: &&PeerStatus| peer.addresses.iter().any(|a| a.ip() == address);
+        for node in removed {
+            let age = now - *self.removed_since.entry(node).or_insert(now);
 
-            // Several peers have the address if the host has been reinstalled.
             let mut is_running = false;
             let mut is_lost = false;
-            for peer in peers.iter().filter(has_address) {
+            for peer in peers_of(node, nodes, peers) {
                 if peer.reachable {
                     is_running = true;
                     continue;
@@ -146,34 +154,66 @@ impl Removals {
                 is_lost = true;
                 let since = was_unreachable.get(&peer.id).copied().unwrap_or(now);
                 self.unreachable_since.insert(peer.id, since);
-                if !may_return || now - since >= RESTART_GRACE {
-                    actions.push(Action::Evict(peer.id, address));
+
+                // The host may also have joined the swarm again, which restarts its plugin.
+                let needs_grace = may_return || nodes.may_be_current(&peer);
+                if !needs_grace || now - since >= RESTART_GRACE {
+                    actions.push(Action::Evict(peer.id, node));
                 }
             }
 
             // Stop waiting for a host that has stayed in the mesh, or has no peer to evict.
             let has_survived = may_return && is_running && age >= SURVIVAL_TIME;
             if has_survived || (!is_lost && age >= UNKNOWN_NODE_TIMEOUT) {
-                actions.push(Action::Forget(address));
+                actions.push(Action::Forget(node));
             }
         }
         actions
     }
 }
 
+/// Returns the peers that have run on a removed node.
+fn peers_of(node: Former, nodes: &SwarmNodes, peers: &[PeerStatus]) -> Vec<PeerStatus> {
+    match node {
+        // The ring may still know a peer that the mesh has forgotten.
+        Former::Peer(id) => {
+            let known = peers.iter().find(|peer| peer.id == id).cloned();
+            vec![known.unwrap_or_else(|| Candidate::without_records(id, String::new()).peer)]
+        }
+        Former::Address(address) => {
+            let is_former = |peer: &&PeerStatus| {
+                peer.addresses.iter().any(|own| own.ip() == address)
+                    && !nodes.is_current(peer.id)
+                    && !nodes.may_be_current(peer)
+            };
+            peers.iter().filter(is_former).cloned().collect()
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddr};
+    use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
     use super::*;
 
     const PEER: PeerId = PeerId::from_bytes([2; 16]);
     const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
+    const NODE: Former = Former::Address(ADDRESS);
 
     /// Polls once a second after a removal, and returns the first action with its second.
     fn first_action(may_return: bool, is_reachable: fn(u64) -> bool) -> (u64, Action) {
         let mut removals = Removals::default();
         let start = Instant::now();
+
+        let dir = tempfile::tempdir().unwrap();
+        let mut nodes = SwarmNodes::load(Store::at(dir.path()));
+        let own = ("own".to_owned(), [].into());
+        nodes.update(
+            [own.clone(), ("gone".to_owned(), [ADDRESS].into())].into(),
+            "own",
+        );
+        nodes.update([own].into(), "own");
 
         for second in 0..=UNKNOWN_NODE_TIMEOUT.as_secs() {
             let peer = PeerStatus {
@@ -189,7 +229,7 @@ mod tests {
                 changes: 0,
             };
             let now = start + Duration::from_secs(second);
-            let mut actions = removals.poll(&[ADDRESS].into(), &[peer], may_return, now);
+            let mut actions = removals.poll(&nodes, &[peer], may_return, now);
             if let Some(action) = actions.pop() {
                 return (second, action);
             }
@@ -199,24 +239,24 @@ mod tests {
 
     #[test]
     fn a_host_that_stays_in_the_mesh_is_not_evicted() {
-        assert_eq!(first_action(true, |_| true), (30, Action::Forget(ADDRESS)));
+        assert_eq!(first_action(true, |_| true), (30, Action::Forget(NODE)));
 
         let restarts_twice = |second| !matches!(second, 0..10 | 25..35);
         assert_eq!(
             first_action(true, restarts_twice),
-            (35, Action::Forget(ADDRESS))
+            (35, Action::Forget(NODE))
         );
     }
 
     #[test]
     fn a_host_that_stays_away_is_evicted() {
-        let evict = Action::Evict(PEER, ADDRESS);
+        let evict = Action::Evict(PEER, NODE);
         assert_eq!(first_action(true, |second| second < 20), (35, evict));
     }
 
     #[test]
     fn a_host_that_cannot_return_is_evicted_once_it_is_excluded() {
-        let evict = Action::Evict(PEER, ADDRESS);
+        let evict = Action::Evict(PEER, NODE);
         assert_eq!(first_action(false, |second| second < 50), (50, evict));
     }
 }

@@ -24,11 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of the file, in bytes.
 const MAX_SIZE: u64 = 1 << 20;
 
-const SUBJECT: &str = "peers file";
-
 /// Keeps the mesh's targets in sync with the file until shutdown.
 pub(super) async fn watch(mesh: Mesh, store: Store, warnings: Warnings) {
     let file = store.dir().join(FILE_NAME);
+    let source = warnings.source("peers file");
     let mut previous_read = None;
     let mut applied = None;
 
@@ -46,17 +45,14 @@ pub(super) async fn watch(mesh: Mesh, store: Store, warnings: Warnings) {
             match &parsed {
                 Ok(peers) => {
                     tracing::debug!(count = peers.len(), "read the peers file");
-                    warnings.clear(SUBJECT);
+                    source.clear();
                     mesh.set_targets(SOURCE, peers.clone());
                 }
                 Err(error) => {
                     let message = format!("failed to read hosts from {}: {error}", file.display());
                     let remedy = "write one host[:port] per line; until then the previous list \
                                   stays in effect";
-                    warnings.set(
-                        SUBJECT,
-                        Warning::new(Code::SETTING_INVALID, message, remedy),
-                    );
+                    source.set(Warning::new(Code::SETTING_INVALID, message, remedy));
                 }
             }
             applied = Some(parsed);

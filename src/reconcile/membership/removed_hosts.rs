@@ -17,6 +17,7 @@ const CHECK_INTERVAL: Range<Duration> = Duration::from_secs(20)..Duration::from_
 /// The command does that at once if it can. But a takeover needs the consent of every member, and
 /// the host that ran the command may be gone by the time that an offline member returns.
 pub(super) async fn reclaim(mesh: Mesh, ipam: Ipam, warnings: Warnings) {
+    let source = warnings.source("removed hosts");
     let mut reclaimed = BTreeSet::new();
     let mut was_failing = false;
     loop {
@@ -24,7 +25,7 @@ pub(super) async fn reclaim(mesh: Mesh, ipam: Ipam, warnings: Warnings) {
 
         let removed = &mesh.removed() - &reclaimed;
         if removed.is_empty() {
-            warnings.clear("removed hosts");
+            source.clear();
             continue;
         }
 
@@ -40,9 +41,9 @@ pub(super) async fn reclaim(mesh: Mesh, ipam: Ipam, warnings: Warnings) {
         // A single attempt can lose against another host's.
         let is_failing = warning.is_some();
         if was_failing {
-            warnings.note("removed hosts", warning);
+            source.replace(warning);
         } else {
-            warnings.clear("removed hosts");
+            source.clear();
         }
         was_failing = is_failing;
     }

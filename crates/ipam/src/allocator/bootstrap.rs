@@ -347,7 +347,7 @@ impl Bootstrap {
     }
 }
 
-fn enter_ring(cx: &mut Context, ring_info: RingInfo) {
+pub(super) fn enter_ring(cx: &mut Context, ring_info: RingInfo) {
     // The first lease begins here.
     cx.ledger.persist(Entry::Contact(cx.clock()));
     cx.ledger.persist(Entry::JoinRing(ring_info));

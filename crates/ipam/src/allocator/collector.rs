@@ -199,6 +199,11 @@ fn adopt(cx: &mut Context, key: AddressKey, holder: &Holder) {
 
 /// Counts a miss for everything that the snapshot does not list, and frees what is due. Returns the
 /// number of resources freed.
+/// Returns whether a snapshot lists everything that the allocator has recorded.
+pub(super) fn is_covered_by(cx: &Context, in_use: &InUse) -> bool {
+    missing_from(cx, in_use).is_empty()
+}
+
 fn collect_garbage(cx: &mut Context, in_use: &InUse) -> usize {
     let missing = missing_from(cx, in_use);
     let now = cx.now();

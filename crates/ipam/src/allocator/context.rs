@@ -1,6 +1,6 @@
 //! The state that all of the allocator's protocols work on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,13 @@ use super::peers::Peers;
 use crate::clock::Reading;
 use crate::electorate::Absence;
 use crate::range::{Range, RangeSet};
-use crate::ring::{Incarnation, PeerRingState, Transfer};
+use crate::ring::{Incarnation, PeerRingState, Run, Transfer};
 use crate::state::State;
 use crate::wire::RangeQuery;
 use crate::{Config, Init, ScopedSubnet};
+
+/// The start of 2025 in Unix time. An earlier reading comes from a clock that has not been set.
+const EARLIEST_TIME: Duration = Duration::from_secs(1_735_689_600);
 
 /// This peer's replica of the ring, with the settings and the current time.
 ///
@@ -29,6 +32,9 @@ pub(super) struct Context {
     pub(super) fence: Fence,
     pub(super) rng: ChaCha8Rng,
     config: Config,
+    run: Run,
+    /// When this run first saw each incarnation whose generation number tells no time.
+    undated: BTreeMap<Incarnation, Instant>,
     now: Instant,
 }
 
@@ -48,6 +54,11 @@ impl Context {
                 clock,
                 now,
             ),
+            run: Run {
+                id: rng.random(),
+                loaded: state.revision,
+            },
+            undated: BTreeMap::new(),
             ledger: Ledger::new(state),
             rng,
             config,
@@ -65,6 +76,15 @@ impl Context {
             self.config.init = init;
             self.ledger.mark_dirty();
         }
+    }
+
+    pub(super) fn run(&self) -> Run {
+        self.run
+    }
+
+    /// Builds this peer's ring state. Returns `None` before the ring is bootstrapped.
+    pub(super) fn own_ring_state(&self) -> Option<PeerRingState> {
+        self.state().to_peer_state(&self.config, self.run)
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -114,6 +134,32 @@ impl Context {
         self.fence.clock(self.now)
     }
 
+    /// Returns the time since an incarnation began, or a lower bound if its clock was not set then.
+    pub(super) fn age(&self, incarnation: &Incarnation) -> Duration {
+        if self.is_undated(incarnation) {
+            let seen_at = self.undated.get(incarnation).copied();
+            return self.now - seen_at.unwrap_or(self.now);
+        }
+        let began = Duration::from_millis(incarnation.generation);
+        self.clock().time.saturating_sub(began)
+    }
+
+    /// Starts to measure the age of the incarnations that began before their clocks were set.
+    pub(super) fn update_ages(&mut self) {
+        let others = self.peers.view().iter().map(|(other, _)| *other);
+        let all = others.chain([self.state().incarnation()]);
+        let seen_at = |one| (one, self.undated.get(&one).copied().unwrap_or(self.now));
+        self.undated = all
+            .filter(|one| self.is_undated(one))
+            .map(seen_at)
+            .collect();
+    }
+
+    fn is_undated(&self, incarnation: &Incarnation) -> bool {
+        let began = Duration::from_millis(incarnation.generation);
+        began < EARLIEST_TIME && self.clock().time >= EARLIEST_TIME
+    }
+
     /// Returns what must be added to the durations of the absences in the current electorate.
     pub(super) fn electorate_age(&self) -> Duration {
         self.state().electorates.age(self.clock())
@@ -132,12 +178,21 @@ impl Context {
         self.fence.is_fenced(self.state(), self.now)
     }
 
-    /// Returns the ring subnets that any peer has opened.
+    /// Returns the ring subnets in which ownership may not follow from the stakes, because a peer of
+    /// this ring has opened them. The pseudo-subnet of the stakes can be among them.
     pub(super) fn ring_subnets(&self) -> BTreeSet<ScopedSubnet> {
-        let mut ring_subnets: BTreeSet<ScopedSubnet> =
-            self.state().owned_ranges.keys().copied().collect();
+        let state = self.state();
+        let mut ring_subnets: BTreeSet<ScopedSubnet> = state.owned_ranges.keys().copied().collect();
+        ring_subnets.extend(state.excepted.values().flatten());
+
         for (_, peer_state) in self.peers.view().iter() {
+            if Some(peer_state.ring_id) != state.ring_id() {
+                continue;
+            }
             ring_subnets.extend(peer_state.owned_ranges.keys());
+            for transfer in &peer_state.transfers {
+                ring_subnets.extend(peer_state.excepted(transfer).into_iter().flatten());
+            }
         }
         ring_subnets
     }

@@ -24,7 +24,9 @@ pub(super) fn fence_reason(cx: &Context) -> String {
 /// Announces that this peer will be fenced.
 pub(super) fn lease_warning(cx: &Context) -> Option<Warning> {
     let time_left = cx.fence.time_left(cx.state(), cx.now())?;
-    if time_left.is_zero() || cx.state().ring_info.is_none() {
+    // A host that cannot write its journal renews no lease, however many hosts it reaches.
+    let is_unwritable = cx.ledger.store_error().is_some();
+    if time_left.is_zero() || cx.state().ring_info.is_none() || is_unwritable {
         return None;
     }
 

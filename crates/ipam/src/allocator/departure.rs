@@ -18,6 +18,7 @@ use super::cut_off::fence_reason;
 use super::transfer::{check_can_donate, start_transfer};
 use crate::range::Range;
 use crate::ring::{Incarnation, PeerRingState, Transfer};
+use crate::stake::STAKES;
 use crate::wire::Message;
 use crate::{IpamError, Response, ScopedSubnet};
 
@@ -115,11 +116,12 @@ fn choose_successor(cx: &Context, is_eligible: impl Fn(PeerId) -> bool) -> Optio
         .map(|(peer, peer_state)| peer_state.incarnation(peer))
 }
 
-/// Returns this peer's ranges in the main range and in all opened ring subnets. Its slots in
-/// unopened subnets are taken over after it has left.
+/// Returns this peer's ranges in the main range and in all opened ring subnets. Its stake in
+/// unopened subnets is taken over after it has left.
 fn owned_ranges(cx: &Context) -> Vec<(ScopedSubnet, Range)> {
     let mut ring_subnets = cx.ring_subnets();
     ring_subnets.insert(cx.state().range.into());
+    ring_subnets.remove(&STAKES);
 
     let mut ranges = Vec::new();
     for ring_subnet in ring_subnets {

@@ -1,8 +1,8 @@
 //! Divides an `--ip-range` among the peers, so that each can allocate from it alone.
 //!
-//! Slots divide whole subnets, so a small range starts out with a single owner. It cannot have a
-//! ring of its own, because not all users of the subnet need have that range. Instead, slot *i* of
-//! *n* is entitled to *share* *i* of the range, which moves by ordinary transfers:
+//! Stakes divide whole subnets, so a small range starts out with a single owner. It cannot have a
+//! ring of its own, because not all users of the subnet need have that range. Instead, each stake
+//! is entitled to the same *share* of the range, which moves by ordinary transfers:
 //!
 //! 1. A peer lists the range in its ring state before it uses the pool. Every peer that sees it
 //!    there does the same, for as long as any has a network with the range.
@@ -18,7 +18,7 @@ use tracing::debug;
 use super::context::Context;
 use super::transfer::{check_can_donate, start_transfer};
 use crate::range::{RangeSet, describe};
-use crate::ring::{PoolRange, share_of};
+use crate::ring::PoolRange;
 use crate::state::Entry;
 
 /// Divides a range, unless that has happened already. Returns whether it is new.
@@ -42,21 +42,18 @@ pub(super) fn divide(cx: &mut Context, range: PoolRange, is_wanted: bool) -> boo
 /// Transfers this peer's addresses in the shares of reachable peers.
 pub(super) fn transfer_shares(cx: &mut Context) {
     let state = cx.state();
-    let Some(ring_info) = &state.ring_info else {
-        return;
-    };
 
     let mut shares = Vec::new();
     for (&(ring_subnet, range), unsettled) in state.divisions.iter() {
         let owned = state.owned(&ring_subnet);
         let mut surplus: RangeSet = unsettled.iter().flat_map(|run| owned.within(run)).collect();
-        surplus.subtract(&share_of(range, &ring_info.slots, ring_info.total));
+        surplus.subtract(&state.share_of(range));
         if surplus.is_empty() {
             continue;
         }
 
         for (to, peer_state) in cx.recipients() {
-            for share in share_of(range, &peer_state.slots, peer_state.slots_total).iter() {
+            for share in peer_state.share_of(range).iter() {
                 shares.extend(surplus.within(share).map(|part| (to, ring_subnet, part)));
             }
         }

@@ -9,9 +9,9 @@ use super::absentees::required_consents;
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::cut_off::fence_reason;
-use super::departure;
 use super::request::{Claim, RequestKind, Source, allocated, borrow};
 use super::search::Searches;
+use super::{departure, rejoin, unwritable};
 use crate::range::{Range, RangeSet, describe};
 use crate::wire::RangeQuery;
 use crate::{AddressSpace, IpamError, Response, ScopedSubnet};
@@ -65,6 +65,11 @@ fn grant_without_owner(cx: &mut Context, claim: &Claim) -> Option<Response> {
         return Some(allocated(claim.address(), claim.prefix, None));
     }
 
+    if rejoin::may_resume(cx, claim.key) {
+        let undo = cx.ledger.hold(claim.key, &claim.holder);
+        return Some(allocated(claim.address(), claim.prefix, undo));
+    }
+
     // A task must be able to start while the manager that owns its address is unreachable.
     if cx.is_swarm_address(claim.address()) && claim.holder.space() == AddressSpace::Local {
         return Some(borrow(cx, claim));
@@ -76,6 +81,11 @@ fn grant_without_owner(cx: &mut Context, claim: &Claim) -> Option<Response> {
 fn exhaustion_reason(cx: &Context, searches: &Searches, kind: &RequestKind) -> String {
     let needs = kind.needs();
     let absent = unreachable_owners(cx, &needs);
+
+    // Waiting for a removed or rebuilt host would be the wrong remedy.
+    if let Some(removed) = absent.iter().find(|peer| cx.peers.is_evicted(**peer)) {
+        return takeover_delay_reason(cx, *removed);
+    }
 
     let mut reasons = searches.responses(cx, &needs);
     if !absent.is_empty() {
@@ -167,20 +177,29 @@ fn usable_addresses(cx: &Context, ring_subnet: &ScopedSubnet, hosts: Range) -> R
 }
 
 /// Explains why the owner of the requested addresses is unknown. Lists all unreachable peers,
-/// since any of them may know the owner if this host has lost its state.
+/// since any of them may know the owner if this host has lost its state, and those that hold up the
+/// takeover of its former ranges.
 fn owners_missing(cx: &Context) -> String {
     let reason = "this host has no free addresses, and the owners of the remaining ranges are not \
                   known yet";
-    let unreachable: Vec<&str> = cx
-        .ring_peers()
-        .filter(|(peer, _)| !cx.peers.is_reachable(*peer))
-        .map(|(_, peer_state)| peer_state.nickname.as_ref())
-        .collect();
 
-    if unreachable.is_empty() {
+    let mut causes = Vec::new();
+    let mut unreachable: Vec<&str> = Vec::new();
+    for (peer, peer_state) in cx.ring_peers() {
+        if !cx.peers.is_reachable(peer) {
+            unreachable.push(&peer_state.nickname);
+        } else if cx.peers.is_unwritable(peer) {
+            causes.push(format!("{} {}", peer_state.nickname, unwritable::REASON));
+        }
+    }
+    if !unreachable.is_empty() {
+        causes.push(format!("{} cannot be reached", short_list(unreachable)));
+    }
+
+    if causes.is_empty() {
         reason.to_owned()
     } else {
-        format!("{reason}: {} cannot be reached", short_list(unreachable))
+        format!("{reason}: {}", short_list(causes))
     }
 }
 
@@ -194,16 +213,20 @@ fn owners_known(cx: &Context, ring_subnet: &ScopedSubnet, range: Range) -> bool 
 
 /// Explains why the ranges of a removed peer have not been taken over yet.
 fn takeover_delay_reason(cx: &Context, peer: PeerId) -> String {
+    let name = cx.peers.name(peer);
     let mut blockers = Vec::new();
     for (incarnation, _) in cx.peers.view().incarnations(peer) {
         for other in required_consents(cx, *incarnation) {
+            if cx.peers.is_unwritable(other) {
+                let (other, reason) = (cx.peers.name(other), unwritable::REASON);
+                return format!("cannot take over the IP ranges of {name} while {other} {reason}");
+            }
             if !cx.peers.is_reachable(other) {
                 blockers.push(format!("{} ({other})", cx.peers.name(other)));
             }
         }
     }
 
-    let name = cx.peers.name(peer);
     if blockers.is_empty() {
         return format!("the takeover of the IP ranges of {name} continues in the background");
     }

@@ -1,7 +1,7 @@
 //! Forgets the ring subnets and the divided ranges whose networks have been removed.
 //!
 //! A peer without a network in a ring subnet transfers its ranges there back to the owners of their
-//! slots. Once a peer owns exactly its slots, it closes the subnet, which changes no ownership. When
+//! stakes. Once a peer owns exactly its stake, it closes the subnet, which changes no ownership. When
 //! all have done so, the subnet is in no ring state, as if it had never been used.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use super::transfer::{check_can_donate, start_transfer};
 use super::voting::takeover_after;
 use crate::ScopedSubnet;
 use crate::range::{Range, address};
-use crate::ring::{PoolRange, slots_of};
+use crate::ring::PoolRange;
 use crate::state::Entry;
 
 /// How long a peer keeps what no network uses. `docker compose down` is often followed by `up`.
@@ -45,7 +45,7 @@ impl Idle {
     /// Gives up what has been idle for long enough.
     pub(super) fn collect(&mut self, cx: &mut Context) {
         let state = cx.state();
-        let mut subnets = Vec::from_iter(state.owned_ranges.keys().copied());
+        let mut subnets = Vec::from_iter(state.opened());
         subnets.retain(|subnet| *subnet != state.range.into());
         let whole = |subnet: &ScopedSubnet| (*subnet, Range::of_net(subnet));
 
@@ -131,18 +131,24 @@ fn return_delay(cx: &Context, subnet: ScopedSubnet) -> Duration {
     IDLE_TIMEOUT
 }
 
-/// Transfers this peer's ranges in a ring subnet to the reachable owners of their slots.
+/// Transfers this peer's ranges in a ring subnet to the reachable owners of their stakes.
 fn return_ranges(cx: &mut Context, subnet: ScopedSubnet) {
-    let owned = cx.state().owned(&subnet);
+    let whole = Range::of_net(&subnet);
+    let mut surplus = cx.state().owned(&subnet).into_owned();
+    surplus.subtract(&cx.state().share_of(whole));
+    if surplus.is_empty() {
+        return;
+    }
+
     let mut transfers = Vec::new();
     for (to, peer_state) in cx.recipients() {
-        for slot in slots_of(&subnet, &peer_state.slots, peer_state.slots_total).iter() {
-            transfers.extend(owned.within(slot).map(|range| (to, range)));
+        for share in peer_state.share_of(whole).iter() {
+            transfers.extend(surplus.within(share).map(|range| (to, range)));
         }
     }
 
     for (to, range) in transfers {
-        // Outdated ring states can show two owners of one slot.
+        // Outdated ring states can show two owners of one stake.
         if check_can_donate(cx, to).is_ok() && cx.state().owned(&subnet).covers(range) {
             start_transfer(cx, to, subnet, range, false);
         }

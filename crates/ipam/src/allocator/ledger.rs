@@ -46,6 +46,9 @@ pub enum MeshCommand {
     Forget(PeerId),
 }
 
+/// Maximum number of responses that are queued while the journal is unwritable.
+const MAX_UNWRITTEN_RESPONSES: usize = 4096;
+
 /// Owns the durable state, so that it cannot change without a journal entry.
 #[derive(Debug)]
 pub(super) struct Ledger {
@@ -55,7 +58,10 @@ pub(super) struct Ledger {
     suspects: Suspects,
     /// Whether anything has happened that the protocols have yet to process.
     dirty: bool,
-    store_error: Option<String>,
+    /// While the journal is unwritable, the error and the last revision that was published.
+    store_error: Option<(String, u64)>,
+    /// Responses that do not wait for the journal.
+    unwritten_responses: Vec<MeshCommand>,
     /// The state before `weave reset`, kept for rollback until the shell collects the reset's
     /// actions.
     before_reset: Option<Box<State>>,
@@ -69,6 +75,7 @@ impl Ledger {
             actions: VecDeque::new(),
             dirty: true,
             store_error: None,
+            unwritten_responses: Vec::new(),
             before_reset: None,
         }
     }
@@ -123,6 +130,19 @@ impl Ledger {
     pub(super) fn send(&mut self, to: PeerId, message: &Message) {
         let payload = wire::encode(&(self.state.generation, message));
         self.command(MeshCommand::Send { to, payload });
+    }
+
+    /// Sends a message although the journal is unwritable. It must not depend on unwritten entries.
+    pub(super) fn send_unwritten(&mut self, to: PeerId, message: &Message) {
+        if self.unwritten_responses.len() < MAX_UNWRITTEN_RESPONSES {
+            let payload = wire::encode(&(self.state.generation, message));
+            self.unwritten_responses
+                .push(MeshCommand::Send { to, payload });
+        }
+    }
+
+    pub(super) fn take_unwritten_responses(&mut self) -> Vec<MeshCommand> {
+        std::mem::take(&mut self.unwritten_responses)
     }
 
     /// Replaces this peer's records.
@@ -191,17 +211,23 @@ impl Ledger {
     }
 
     pub(super) fn store_error(&self) -> Option<&str> {
-        self.store_error.as_deref()
+        self.store_error.as_ref().map(|(error, _)| error.as_str())
+    }
+
+    /// Returns the last revision that was published, if the journal has been unwritable since.
+    pub(super) fn stalled_at(&self) -> Option<u64> {
+        self.store_error.as_ref().map(|(_, published)| *published)
     }
 
     /// Drops the queued actions, which depend on entries that were not written.
-    pub(super) fn store_failed(&mut self, error: String) {
+    pub(super) fn store_failed(&mut self, error: String, published: u64) {
         self.actions.clear();
-        self.store_error = Some(error);
+        self.store_error = Some((error, published));
     }
 
     pub(super) fn store_recovered(&mut self) {
         self.store_error = None;
+        self.unwritten_responses.clear();
         self.persist(Entry::Started);
     }
 }

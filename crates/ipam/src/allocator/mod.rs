@@ -14,6 +14,8 @@
 //! | `Voting` | When to propose the next electorate |
 //! | `Bootstrap` | The Paxos round |
 //! | `Searches` | The requests for transfers that are in flight |
+//! | `Reserves` | The pools in which this peer asks for addresses in advance |
+//! | `Rejoin` | The contradictions between this peer and the others |
 //! | `Takeovers` | This peer's attempt to take over a dead peer's ranges |
 //! | `PendingRequests` | The requests that wait for other peers, and their deadlines |
 //! | `Subnets` | The pools of Docker's networks |
@@ -39,14 +41,18 @@ mod ledger;
 mod peers;
 mod pending;
 mod publisher;
+mod rejoin;
 mod report;
 mod request;
+mod reserves;
 mod search;
+mod starved;
 mod subnets;
 mod suspects;
 mod takeover;
 mod tally;
 mod transfer;
+mod unwritable;
 mod voting;
 
 use std::collections::BTreeMap;
@@ -67,7 +73,9 @@ use self::idle::Idle;
 pub use self::ledger::{Action, MeshCommand};
 use self::pending::PendingRequests;
 use self::publisher::Publisher;
+use self::rejoin::Rejoin;
 use self::request::{Claim, RequestKind, Source};
+use self::reserves::Reserves;
 use self::search::Searches;
 use self::subnets::Subnets;
 use self::takeover::Takeovers;
@@ -100,6 +108,8 @@ pub struct Allocator {
     searches: Searches,
     /// The latest request of each newcomer whose first ring state is still on its way.
     early_requests: BTreeMap<PeerId, (Incarnation, RangeRequest)>,
+    reserves: Reserves,
+    rejoin: Rejoin,
     takeovers: Takeovers,
     voting: Voting,
     idle: Idle,
@@ -152,6 +162,8 @@ impl Allocator {
             bootstrap,
             searches,
             early_requests: BTreeMap::new(),
+            reserves: Reserves::default(),
+            rejoin: Rejoin::default(),
             takeovers,
             voting: Voting::default(),
             idle: Idle::default(),
@@ -216,16 +228,40 @@ impl Allocator {
             wire::RING_STATE_KEY if value.is_none() => {
                 cx.peers.handle_withdrawn(cx.ledger.state(), owner);
             }
-            // Records under this peer's own ID are merged too: they reveal its other incarnations.
             wire::RING_STATE_KEY => {
-                if let Some(peer_state) = value.and_then(wire::decode::<PeerRingState>)
+                if let Some(peer_state) = value.and_then(wire::decode_ring_state)
                     && peer_state.is_valid()
-                    && cx.peers.merge(cx.ledger.state(), owner, peer_state)
                 {
-                    cx.ledger.mark_dirty();
+                    self.handle_ring_state(owner, peer_state);
                 }
             }
             _ => {}
+        }
+    }
+
+    fn handle_ring_state(&mut self, owner: PeerId, peer_state: PeerRingState) {
+        let cx = &mut self.cx;
+        let is_own = owner == cx.config().me;
+        let recollection = peer_state.recollection();
+
+        // The other peer may be about to wait for this one: for its consent to a takeover, or for its
+        // share of a new range.
+        let stalled_at = cx.ledger.stalled_at();
+        if let Some(published) = stalled_at
+            && !is_own
+        {
+            cx.ledger
+                .send_unwritten(owner, &Message::Unwritable(published));
+        }
+
+        // Records under this peer's own ID are merged too: they reveal its other incarnations.
+        if cx.peers.merge(cx.ledger.state(), owner, peer_state) {
+            cx.ledger.mark_dirty();
+        }
+        if stalled_at.is_none() && is_own {
+            rejoin::handle_reminder(cx, &mut self.takeovers, recollection);
+        } else if stalled_at.is_none() && cx.peers.is_forgetful(owner) {
+            rejoin::remind(cx, owner);
         }
     }
 
@@ -256,16 +292,15 @@ impl Allocator {
             );
             return;
         };
-        // No response may be sent while the journal is unwritable. Senders retransmit.
-        if cx.ledger.store_error().is_some() {
-            return;
-        }
-
-        cx.ledger.mark_dirty();
         let sender = Incarnation {
             peer: from,
             generation,
         };
+        if let Some(published) = cx.ledger.stalled_at() {
+            return unwritable::respond(cx, sender, &message, published);
+        }
+
+        cx.ledger.mark_dirty();
         match message {
             Message::RangeRequest(request) if cx.peers.view().get(&sender).is_none() => {
                 self.early_requests.insert(from, (sender, request));
@@ -284,6 +319,9 @@ impl Allocator {
             Message::ConsentRequest(proposal) => {
                 self.takeovers.handle_consent_request(from, proposal)
             }
+            Message::ReserveRequest(request) => self.reserves.handle_request(cx, sender, &request),
+            Message::Reminder(known) => rejoin::handle_reminder(cx, &mut self.takeovers, known),
+            Message::Unwritable(revision) => cx.peers.set_unwritable(from, revision),
         }
     }
 
@@ -330,6 +368,11 @@ impl Allocator {
         self.cx.ledger.store_error()
     }
 
+    /// Takes the responses that are to be sent while the journal is unwritable.
+    pub fn take_unwritten_responses(&mut self) -> Vec<MeshCommand> {
+        self.cx.ledger.take_unwritten_responses()
+    }
+
     /// Takes the state before `weave reset`, if the actions just polled include a reset.
     pub(super) fn take_before_reset(&mut self) -> Option<Box<State>> {
         self.cx.ledger.take_before_reset()
@@ -344,12 +387,12 @@ impl Allocator {
         self.cx.peers.invalidate();
     }
 
-    /// Handles a failed journal write.
+    /// Handles a failed journal write. `published` is the last revision that was written before.
     ///
     /// No other peer has seen the unwritten changes. Nothing is published or allocated until
     /// [`Allocator::store_recovered`] is called.
-    pub(super) fn store_failed(&mut self, error: String) {
-        self.cx.ledger.store_failed(error);
+    pub fn store_failed(&mut self, error: String, published: u64) {
+        self.cx.ledger.store_failed(error, published);
         self.pending.clear();
         self.searches.clear();
         self.takeovers.cancel_attempt();
@@ -361,7 +404,7 @@ impl Allocator {
 
     /// Resumes after the complete state has been written to disk, and republishes it with a higher
     /// revision.
-    pub(super) fn store_recovered(&mut self) {
+    pub fn store_recovered(&mut self) {
         self.cx.ledger.store_recovered();
     }
 
@@ -376,6 +419,9 @@ impl Allocator {
         }
         let is_tick = std::mem::take(&mut self.is_tick_due);
 
+        if is_tick {
+            self.reserves.replenish(&mut self.cx);
+        }
         if is_tick && self.pending.has_departure() {
             departure::probe_successor(&mut self.cx);
         }
@@ -418,7 +464,9 @@ impl Allocator {
         if self.is_tick_due {
             cx.peers.persist(&mut cx.ledger);
             cx.peers.update_timers(cx.ledger.state(), now);
+            cx.update_ages();
             self.idle.collect(cx);
+            self.rejoin.advance(cx, &mut self.takeovers);
         }
         self.voting.advance(cx, self.is_tick_due);
         cx.fence
@@ -434,14 +482,12 @@ impl Allocator {
     /// Acts on the latest ring state of a peer.
     fn process_ring_state(&mut self, peer: PeerId) {
         let cx = &mut self.cx;
-        if peer == cx.config().me {
-            self.takeovers.check_own_history(cx);
-            return;
-        }
-
         let Some(peer_state) = cx.peers.view().of(peer).cloned() else {
             return;
         };
+        if peer == cx.config().me {
+            return rejoin::handle_reminder(cx, &mut self.takeovers, peer_state.recollection());
+        }
         if Some(peer_state.ring_id) != cx.state().ring_id() {
             return;
         }
@@ -476,6 +522,8 @@ impl Allocator {
             && !is_in_takeover
             && state.transfers.is_empty()
             && !self.voting.is_busy()
+            && !self.reserves.is_busy()
+            && !self.rejoin.is_busy()
             && !self.cx.fence.is_renewing()
             && self.cx.peers.is_idle()
     }
@@ -502,6 +550,7 @@ impl Allocator {
     /// Releases a pool.
     pub fn release_pool(&mut self, pool: Pool) {
         self.collector.pool_released(pool.subnet);
+        self.reserves.remove_subnet(pool.subnet);
         self.subnets.release_pool(&mut self.cx, pool);
         self.bindings.pool_released(&mut self.cx, pool);
     }
@@ -515,8 +564,11 @@ impl Allocator {
     /// Makes a pool of a new network allocate for the network's segment.
     pub fn bind_pool(&mut self, pool: Pool, network: &NetworkId, segment: &SegmentId) {
         self.bindings.bind(&mut self.cx, pool, network, segment);
+        if !segment.is_named() {
+            self.reserves.add_subnet(pool.subnet);
+        }
 
-        // A peer without a slot has no share, so it asks for addresses while their owners are up.
+        // A peer that is due no share asks for addresses while their owners are up.
         for range in self.divide_ranges(pool) {
             self.pending.prefetch(&mut self.cx, range);
         }
@@ -735,12 +787,18 @@ impl Allocator {
         }
     }
 
+    /// Returns whether applying a snapshot would neither free nor suspect anything.
+    pub(super) fn is_covered_by(&self, in_use: &InUse) -> bool {
+        collector::is_covered_by(&self.cx, in_use)
+    }
+
     /// Applies a snapshot of Docker's state.
     ///
     /// The snapshot must have been started at least
     /// [`SNAPSHOT_INTERVAL`](super::gc::SNAPSHOT_INTERVAL) after the previous call.
     pub fn reconcile(&mut self, in_use: &InUse) -> Reconciled {
         self.idle.set_pools(&in_use.pools);
+        self.reserves.set_subnets(&self.cx, in_use);
         let reconciled = self.collector.reconcile(&mut self.cx, in_use);
         self.retry_pending();
         reconciled
@@ -759,6 +817,16 @@ impl Allocator {
     /// Changes the bootstrap mode, once the swarm's managers are known.
     pub(super) fn set_init(&mut self, init: Init) {
         self.cx.set_init(init);
+    }
+
+    /// Keeps the stakes where they are while an earlier version may have to read the journal.
+    pub(super) fn set_may_downgrade(&mut self, may_downgrade: bool) {
+        self.reserves.may_downgrade = may_downgrade;
+    }
+
+    /// Returns how many times a swarm network has gained a free address after swarm was refused one.
+    pub(super) fn swarm_recoveries(&self) -> u64 {
+        self.pending.starved.recoveries()
     }
 
     /// Completes request `id` once the ring has been bootstrapped.

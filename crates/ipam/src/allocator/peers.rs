@@ -24,13 +24,19 @@ pub(super) struct Peers {
     changed: BTreeSet<PeerId>,
     /// Peers whose ring state was loaded from disk and has not been received since startup.
     silent: BTreeSet<PeerId>,
-    reachable: BTreeSet<PeerId>,
+    /// In ascending order. A tree would take twice the memory in a large ring.
+    reachable: Vec<PeerId>,
     /// Peers that have responded to an eviction check since this peer started to leave.
     responded: BTreeSet<PeerId>,
     /// When each peer became unreachable, or when the daemon started.
     unreachable_since: BTreeMap<PeerId, Instant>,
     /// Peers that an operator or the swarm has removed on this host.
     evicted: BTreeSet<PeerId>,
+    /// Peers whose latest record does not follow from the ring state in the view. Either the record
+    /// is an old one, or the peer has lost some of its past.
+    forgetful: BTreeSet<PeerId>,
+    /// Reachable peers that cannot write their journals, with the last revision that each published.
+    unwritable: BTreeMap<PeerId, u64>,
 }
 
 impl Peers {
@@ -49,10 +55,12 @@ impl Peers {
             view,
             doubtful: BTreeMap::new(),
             view_dirty: false,
-            reachable: BTreeSet::new(),
+            reachable: Vec::new(),
             responded: BTreeSet::new(),
             unreachable_since: BTreeMap::new(),
             evicted: BTreeSet::new(),
+            forgetful: BTreeSet::new(),
+            unwritable: BTreeMap::new(),
         }
     }
 
@@ -102,6 +110,18 @@ impl Peers {
             return false;
         }
 
+        // The others' ranges fit the past that they know, so that is what a takeover must start from.
+        self.forgetful.remove(&owner);
+        if let Some(known) = self.view.of(owner).map(|known| known.recollection())
+            && known.is_lost_by(peer_state.generation, peer_state.revision, peer_state.run())
+            && owner != state.owner
+        {
+            self.forgetful.insert(owner);
+            if known.generation == peer_state.generation {
+                return false;
+            }
+        }
+
         // Epochs of different rings are not comparable.
         let mut order = Ordering::Equal;
         if state.ring_id() == Some(peer_state.ring_id) {
@@ -134,6 +154,50 @@ impl Peers {
             self.view
                 .extract(|one, peer_state| one.peer == owner && peer_state.ring_id != own);
         }
+    }
+
+    /// Drops the ring states that peers had in other rings, before they joined this one.
+    pub(super) fn drop_merged(&mut self, state: &State) {
+        let is_foreign = |peer_state: &PeerRingState| Some(peer_state.ring_id) != state.ring_id();
+
+        let mut merged = Vec::new();
+        for (incarnation, _) in self.view.iter().filter(|(_, one)| is_foreign(one)) {
+            let latest = self.view.of(incarnation.peer);
+            if latest.is_some_and(|latest| !is_foreign(latest)) {
+                merged.push(*incarnation);
+            }
+        }
+        for incarnation in merged {
+            self.view.remove(&incarnation);
+        }
+    }
+
+    /// Iterates over the peers that may have lost some of their past.
+    pub(super) fn forgetful(&self) -> impl Iterator<Item = PeerId> {
+        self.forgetful.iter().copied()
+    }
+
+    pub(super) fn is_forgetful(&self, peer: PeerId) -> bool {
+        self.forgetful.contains(&peer)
+    }
+
+    /// Records that a peer has been unable to write its journal since it published `revision`.
+    pub(super) fn set_unwritable(&mut self, peer: PeerId, revision: u64) {
+        if self.is_reachable(peer) {
+            self.unwritable.insert(peer, revision);
+        }
+    }
+
+    /// Returns whether a peer cannot write its journal. It publishes a new revision once it can.
+    pub(super) fn is_unwritable(&self, peer: PeerId) -> bool {
+        let stalled_at = self.unwritable.get(&peer);
+        let latest = self.view.of(peer).map(|latest| latest.revision);
+        stalled_at.is_some_and(|stalled_at| latest.is_some_and(|latest| latest <= *stalled_at))
+    }
+
+    /// Returns whether a peer is able to consent to a takeover.
+    pub(super) fn can_consent(&self, peer: PeerId) -> bool {
+        self.is_reachable(peer) && !self.is_unwritable(peer)
     }
 
     /// Moves the doubtful ring states into the view whose peers have evidently not been taken over:
@@ -210,15 +274,16 @@ impl Peers {
             .extend(self.view.latest().map(|(peer, _)| peer));
     }
 
-    /// Marks the peers with unfinished transfers or claims for reprocessing. These can become
-    /// unblocked without an update from that peer.
+    /// Marks the peers with unfinished transfers, claims or proposals for reprocessing. These can
+    /// become unblocked without an update from that peer.
     pub(super) fn reprocess_unfinished(&mut self, state: &State) {
         for transfer in &state.transfers {
             self.changed.insert(transfer.to.peer);
         }
 
         for (peer, peer_state) in self.view.latest() {
-            if peer == state.owner || is_unfinished(peer_state) {
+            let has_proposal = peer_state.electorates.len() > 1;
+            if peer == state.owner || is_unfinished(peer_state) || has_proposal {
                 self.changed.insert(peer);
             }
         }
@@ -257,6 +322,7 @@ impl Peers {
         if self.view.of(incarnation.peer).is_none() {
             self.evicted.remove(&incarnation.peer);
             self.silent.remove(&incarnation.peer);
+            self.forgetful.remove(&incarnation.peer);
         }
     }
 
@@ -265,7 +331,7 @@ impl Peers {
     }
 
     pub(super) fn is_reachable(&self, peer: PeerId) -> bool {
-        self.reachable.contains(&peer)
+        self.reachable.binary_search(&peer).is_ok()
     }
 
     /// Returns whether a peer is reachable, and its ring state is not merely the persisted one.
@@ -288,14 +354,19 @@ impl Peers {
 
     /// Marks a peer as reachable, which also cancels its eviction.
     pub(super) fn set_reachable(&mut self, peer: PeerId) {
-        self.reachable.insert(peer);
+        if let Err(index) = self.reachable.binary_search(&peer) {
+            self.reachable.insert(index, peer);
+        }
         self.unreachable_since.remove(&peer);
         self.evicted.remove(&peer);
     }
 
     pub(super) fn set_unreachable(&mut self, peer: PeerId, now: Instant) {
-        self.reachable.remove(&peer);
+        if let Ok(index) = self.reachable.binary_search(&peer) {
+            self.reachable.remove(index);
+        }
         self.responded.remove(&peer);
+        self.unwritable.remove(&peer);
         self.unreachable_since.entry(peer).or_insert(now);
     }
 

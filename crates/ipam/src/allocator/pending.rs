@@ -10,6 +10,7 @@ use super::context::Context;
 use super::expiry::expire;
 use super::request::{RequestKind, grant};
 use super::search::Searches;
+use super::starved::Starved;
 use crate::ring::PoolRange;
 use crate::wire::RangeQuery;
 use crate::{AddressSpace, IpamError};
@@ -45,6 +46,7 @@ pub(super) struct PendingRequests {
     requests: BTreeMap<u64, PendingRequest>,
     /// The ranges in which this peer wants addresses ahead of any request, and when it gives up.
     prefetches: BTreeMap<PoolRange, Instant>,
+    pub(super) starved: Starved,
 }
 
 #[derive(Debug)]
@@ -70,6 +72,7 @@ impl PendingRequests {
         kind: RequestKind,
     ) {
         if let Some(response) = grant(cx, searches, &kind) {
+            self.starved.record_success(&kind);
             cx.ledger.reply(id, response);
             return;
         }
@@ -104,10 +107,9 @@ impl PendingRequests {
         cx.ledger.mark_dirty();
     }
 
-    /// Requests a part of a range in the background, unless this peer has a slot.
+    /// Requests a part of a range in the background, unless this peer is due a share.
     pub(super) fn prefetch(&mut self, cx: &mut Context, range: PoolRange) {
-        let ring_info = cx.state().ring_info.as_ref();
-        if ring_info.is_none_or(|ring_info| ring_info.slots.is_empty()) {
+        if cx.state().share_of(range.1).is_empty() {
             self.prefetches.insert(range, cx.now() + SLOW_PEER_TIMEOUT);
             cx.ledger.mark_dirty();
         }
@@ -126,6 +128,7 @@ impl PendingRequests {
         let mut needs: BTreeSet<RangeQuery> = BTreeSet::new();
         self.requests.retain(|&id, pending| {
             if let Some(response) = grant(cx, searches, &pending.kind) {
+                self.starved.record_success(&pending.kind);
                 cx.ledger.reply(id, response);
                 return false;
             }
@@ -148,6 +151,7 @@ impl PendingRequests {
         searches.advance(cx, needs);
 
         self.expire_overdue(cx, searches, bootstrap, is_fenced);
+        self.starved.update(cx);
     }
 
     /// Responds to the requests that are past their deadline, or extends it if that may help.
@@ -178,6 +182,9 @@ impl PendingRequests {
                 ?response,
                 "an IPAM request timed out"
             );
+            if let Err(error) = &response {
+                self.starved.record(&pending.kind, error, now);
+            }
             cx.ledger.reply(id, response);
             false
         });

@@ -24,7 +24,7 @@ impl Publisher {
 
         let mut records = vec![(wire::PAXOS_KEY, wire::encode(&votes))];
         if let Some(ring_state) = &self.ring_state {
-            records.push((wire::RING_STATE_KEY, wire::encode(ring_state)));
+            records.push((wire::RING_STATE_KEY, wire::encode_ring_state(ring_state)));
         }
         cx.ledger.publish(records.into_iter().collect());
         self.votes = Some(votes);
@@ -42,7 +42,7 @@ impl Publisher {
         if is_revision_published && !refresh {
             return false;
         }
-        let Some(mut peer_state) = state.to_peer_state(cx.config()) else {
+        let Some(mut peer_state) = cx.own_ring_state() else {
             return false;
         };
 

@@ -1,19 +1,20 @@
 //! Builds the allocator's status, including conflicts that need an operator's attention.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::short_list;
-use weave_common::types::PeerId;
+use weave_common::types::{PeerId, SegmentId};
 use weave_common::warnings::{Code, Warning};
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::cut_off::{fence_reason, lease_warning, tie_warning};
 use super::pending::PendingRequests;
+use super::rejoin::overlap;
 use crate::divisions::CAPACITY;
 use crate::range::{Range, address};
 use crate::ring::{Held, PeerRingState, RingId};
+use crate::stake::STAKES;
 use crate::{IpamState, IpamStatus, PeerShare, ScopedSubnet, SubnetStatus};
 
 /// Returns the allocator's status.
@@ -24,9 +25,11 @@ pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingReque
         reason += "; no addresses in use (only networks created with --ipam-driver use them)";
     }
 
-    let mut subnets = vec![subnet_status(cx, &cx.state().range.into())];
+    let bound = cx.state().bindings.values().map(|binding| &binding.segment);
+    let segments = bound.map(|segment| (segment.tag(), segment)).collect();
+    let mut subnets = vec![subnet_status(cx, &cx.state().range.into(), &segments)];
     for subnet in other_subnets(cx) {
-        subnets.push(subnet_status(cx, &subnet));
+        subnets.push(subnet_status(cx, &subnet, &segments));
     }
 
     IpamStatus {
@@ -41,6 +44,7 @@ pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingReque
         warnings: [lease_warning(cx), tie_warning(cx), divisions_warning(cx)]
             .into_iter()
             .flatten()
+            .chain(pending.starved.warnings())
             .collect(),
     }
 }
@@ -68,6 +72,7 @@ fn other_subnets(cx: &Context) -> BTreeSet<ScopedSubnet> {
         subnets.extend(peer_state.owned_ranges.keys());
     }
     subnets.remove(&cx.state().range.into());
+    subnets.remove(&STAKES);
     subnets
 }
 
@@ -167,60 +172,48 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
         ));
     }
 
-    let mut own_members = vec![cx.config().nickname.as_str()];
-    for (_, peer_state) in cx.ring_peers() {
-        own_members.push(&peer_state.nickname);
-    }
-
-    // The smaller ring most likely belongs to a new host, which allocated before it met the other
-    // hosts.
-    let strays = match members.len().cmp(&own_members.len()) {
-        Ordering::Less => theirs.clone(),
-        Ordering::Greater => short_list(own_members),
-        Ordering::Equal => "all hosts of one group".to_owned(),
+    // A host of an earlier version never changes its ring.
+    let outlook = if members.iter().all(|member| member.extension.is_some()) {
+        "the groups are merging"
+    } else {
+        "upgrade those hosts, and the groups will merge"
     };
     Some(format!(
-        "{range} was divided separately on {theirs}, so two groups of hosts allocate from it; run \
-         `weave reset` on {strays}, and then add the reset hosts to the remaining group again"
+        "{range} was divided separately on {theirs}, so two groups of hosts allocate from it; \
+         {outlook}"
     ))
 }
 
 /// Describes the first range that both this host and the given peer own.
 fn shared_ownership(cx: &Context, peer: PeerId, peer_state: &PeerRingState) -> Option<String> {
-    // The peer's last ring state predates a transfer to this host, so it still lists that range.
-    let last_accepted = cx.state().taken.get(&peer_state.incarnation(peer));
-    if last_accepted.is_some_and(|number| *number >= peer_state.next_transfer) {
-        return None;
-    }
-
-    for (ring_subnet, ranges) in peer_state.owned_ranges.iter() {
-        let owned = cx.state().owned(ring_subnet);
-        let Some(shared) = ranges.iter().find_map(|range| owned.within(*range).next()) else {
-            continue;
-        };
-
-        return Some(format!(
-            "{} and this host both own {} to {}: run `weave reset` on one of them",
-            peer_state.nickname,
-            address(ring_subnet, shared.first),
-            address(ring_subnet, shared.last),
-        ));
-    }
-    None
+    let (ring_subnet, shared) = overlap(cx, peer, peer_state)?;
+    let addresses = match ring_subnet {
+        STAKES => "a part of future subnets".to_owned(),
+        _ => format!(
+            "{} to {}",
+            address(&ring_subnet, shared.first),
+            address(&ring_subnet, shared.last)
+        ),
+    };
+    Some(format!(
+        "{} and this host both own {addresses}; they resolve that within a minute of being \
+         connected",
+        peer_state.nickname
+    ))
 }
 
-/// Describes a peer's claim if this host owns the address and uses it as well.
+/// Describes a peer's claim if this host uses the address as well, and no other host owns it.
 fn duplicate_use(cx: &Context, peer_state: &PeerRingState, claim: &Held) -> Option<String> {
     // Two managers may well record the same swarm service.
     let key = (claim.ring_subnet, claim.address);
     let mut holders = cx.state().holders(&key).iter();
     let holder = holders.find(|holder| !(claim.global && holder.is_global()))?;
-    if !cx.state().owns(&key) {
+    if !cx.state().owns(&key) && owner(cx, claim).is_some() {
         return None;
     }
 
     Some(format!(
-        "{} is used by {holder} on this host and by a container on {}: restart one of them",
+        "{} is used by {holder} on this host and by a container on {}: restart the newer one",
         address(&claim.ring_subnet, claim.address),
         peer_state.nickname
     ))
@@ -229,21 +222,29 @@ fn duplicate_use(cx: &Context, peer_state: &PeerRingState, claim: &Held) -> Opti
 /// Describes an address that a local container uses but another peer owns. The owner may have
 /// allocated it as well.
 fn unserved_claim(cx: &Context, claim: &Held) -> Option<String> {
-    let ring_id = cx.state().ring_id()?;
-    let range = Range::single(claim.address);
-    let owners = cx.peers.view().owners(ring_id, &claim.ring_subnet, range);
-    let &(owner, _) = owners.first()?;
-
+    let owner = owner(cx, claim)?;
     Some(format!(
         "{} is used by a container on this host but is owned by {}, which has not transferred it: \
-         run `weave status` there, and restart one of the two containers if the address is in use \
+         run `weave status` there, and restart the newer container if the address is in use \
          on both hosts",
         address(&claim.ring_subnet, claim.address),
         cx.peers.name(owner)
     ))
 }
 
-fn subnet_status(cx: &Context, subnet: &ScopedSubnet) -> SubnetStatus {
+/// Returns the peer that owns a claimed address.
+fn owner(cx: &Context, claim: &Held) -> Option<PeerId> {
+    let ring_id = cx.state().ring_id()?;
+    let range = Range::single(claim.address);
+    let owners = cx.peers.view().owners(ring_id, &claim.ring_subnet, range);
+    owners.first().map(|(owner, _)| *owner)
+}
+
+fn subnet_status(
+    cx: &Context,
+    subnet: &ScopedSubnet,
+    segments: &BTreeMap<u32, &SegmentId>,
+) -> SubnetStatus {
     let size = Range::of_net(subnet).len();
     let own = cx.state().owned(subnet);
     let mut peers = vec![PeerShare {
@@ -289,7 +290,7 @@ fn subnet_status(cx: &Context, subnet: &ScopedSubnet) -> SubnetStatus {
 
     SubnetStatus {
         subnet: subnet.net,
-        segment: subnet.segment.map(|tag| segment_name(cx, tag)),
+        segment: subnet.segment.map(|tag| segment_name(segments, tag)),
         peers,
         unreachable,
         unaccounted,
@@ -297,10 +298,9 @@ fn subnet_status(cx: &Context, subnet: &ScopedSubnet) -> SubnetStatus {
 }
 
 /// Returns the name of the segment with this tag, or the tag if no local network is on it.
-fn segment_name(cx: &Context, tag: u32) -> String {
-    let mut bindings = cx.state().bindings.values();
-    match bindings.find(|binding| binding.segment.tag() == tag) {
-        Some(binding) => binding.segment.to_string(),
+fn segment_name(segments: &BTreeMap<u32, &SegmentId>, tag: u32) -> String {
+    match segments.get(&tag) {
+        Some(segment) => segment.to_string(),
         None => format!("{tag:08x}"),
     }
 }

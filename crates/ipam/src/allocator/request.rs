@@ -189,6 +189,15 @@ pub(super) fn grant(
     if is_done { Some(Ok(None)) } else { None }
 }
 
+/// Returns whether this peer could grant a request for any address by itself.
+pub(super) fn has_free_address(cx: &Context, kind: &RequestKind) -> bool {
+    let RequestKind::Any { sources, holder } = kind else {
+        return false;
+    };
+    let has_free = |source| next_free(cx, source, holder.space(), &RangeSet::default()).is_some();
+    !cx.is_fenced() && sources.iter().any(has_free)
+}
+
 /// Reserves a gateway or auxiliary address. These are shared by all hosts and never allocated
 /// to a container.
 pub(super) fn request_gateway(cx: &mut Context, pool: Pool, address: Option<IpAddr>) -> Response {
@@ -302,7 +311,8 @@ fn next_free(
     } = *source;
 
     let cursor = state.cursors.get(&(ring_subnet, hosts)).copied();
-    let first = state.next_free(&ring_subnet, hosts, cursor.unwrap_or(hosts.first))?;
+    let start = cursor.unwrap_or_else(|| first_address(cx, hosts));
+    let first = state.next_free(&ring_subnet, hosts, start)?;
 
     let mut candidate = first;
     while avoided.contains(candidate) || is_reserved(cx, (ring_subnet, candidate), space) {
@@ -315,8 +325,25 @@ fn next_free(
     Some(candidate)
 }
 
-/// Returns whether a free address is reserved by a network on another host, or used by a swarm
-/// task. The latter happens if the swarm manager has lost its state.
+/// Returns where this peer starts to allocate in a pool.
+///
+/// Hosts that it has yet to meet may be using the lowest addresses. Those and the highest are also
+/// the usual choices for static ones.
+fn first_address(cx: &Context, hosts: Range) -> u128 {
+    let state = cx.state();
+    let is_alone = state.total_slots() == 1 && !state.has_met_others();
+    if !cx.config().may_be_stray || !is_alone {
+        return hosts.first;
+    }
+
+    let random = u128::from_be_bytes(*state.owner.as_bytes()) ^ u128::from(state.generation);
+    let half = hosts.len() / 2;
+    let choices = (half - half / 4).max(1);
+    hosts.first + half + random % choices
+}
+
+/// Returns whether a free address is reserved by a network on another host, claimed by a container
+/// there, or used by a swarm task. The latter happens if the swarm manager has lost its state.
 fn is_reserved(cx: &Context, key: AddressKey, space: AddressSpace) -> bool {
     if cx.state().borrowed.contains(&key) {
         return true;
@@ -325,7 +352,9 @@ fn is_reserved(cx: &Context, key: AddressKey, space: AddressSpace) -> bool {
     // Only swarm managers allocate from the pools that tasks use.
     let is_for_swarm = space == AddressSpace::Global;
     cx.ring_peers().any(|(_, peer_state)| {
+        let mut claims = peer_state.held.iter();
         peer_state.gateways.contains(&key)
+            || claims.any(|claim| (claim.ring_subnet, claim.address) == key)
             || (is_for_swarm && peer_state.borrowed.binary_search(&key).is_ok())
     })
 }

@@ -7,6 +7,7 @@ use tracing::debug;
 use weave_common::types::PeerId;
 
 use super::context::Context;
+use super::unwritable;
 use crate::ScopedSubnet;
 use crate::divisions::CAPACITY;
 use crate::ring::{Epoch, PeerRingState, RingId, Transfer};
@@ -164,18 +165,15 @@ impl Searches {
             let awaited = search.outstanding.map(|(peer, _)| peer);
 
             for (&peer, response) in &search.responses {
-                if Some(peer) == awaited {
-                    continue;
-                }
                 let name = cx.peers.name(peer);
                 descriptions.push(match response {
                     Some(refusal) => format!("{name} {refusal}"),
+                    None if cx.peers.is_unwritable(peer) => {
+                        format!("{name} {}", unwritable::REASON)
+                    }
+                    None if Some(peer) == awaited => format!("{name} has not responded yet"),
                     None => format!("{name} did not respond"),
                 });
-            }
-
-            if let Some(peer) = awaited {
-                descriptions.push(format!("{} has not responded yet", cx.peers.name(peer)));
             }
         }
         descriptions

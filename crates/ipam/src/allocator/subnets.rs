@@ -13,7 +13,7 @@ use weave_common::types::HOST;
 use super::context::Context;
 use crate::holder::Holder;
 use crate::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, subnet_v6};
-use crate::range::address;
+use crate::range::{Range, RangeSet, address};
 use crate::state::{AddressKey, Entry};
 use crate::{AddressRequest, AddressSpace, CreatedPools, InUse, IpamError, Pool, PoolRequest};
 
@@ -303,7 +303,9 @@ impl Subnets {
 
         // A random start makes it unlikely that two hosts choose the same subnet.
         let start = cx.rng.random_range(0..subnet_pool.count());
-        let Some(subnet) = first_free(cx, subnet_pool.subnets_from(start)) else {
+        let candidates = || subnet_pool.subnets_from(start);
+        let usable = first_free(cx, candidates().filter(|one| has_reachable_owner(cx, *one)));
+        let Some(subnet) = usable.or_else(|| first_free(cx, candidates())) else {
             // Docker keeps the subnets that it rejects until it has found a usable one.
             let rejected = self.creating.keys().filter(|pool| usual.has(&pool.subnet));
             return Err(exhausted(subnet_pool, rejected.count()));
@@ -313,6 +315,18 @@ impl Subnets {
             .persist(Entry::Subnet((String::new(), subnet), true));
         Ok(subnet)
     }
+}
+
+/// Returns whether this peer or a reachable one owns some of a subnet. Within the main range, a
+/// single peer may own all of it.
+fn has_reachable_owner(cx: &Context, subnet: IpNet) -> bool {
+    let ring_subnet = cx.state().ring_subnet(subnet.into());
+    let has_part = |owned: &RangeSet| owned.within(Range::of_hosts(&subnet)).next().is_some();
+
+    has_part(&cx.state().owned(&ring_subnet))
+        || cx
+            .recipients()
+            .any(|(_, other)| has_part(&other.owned(&ring_subnet)))
 }
 
 /// Returns the host's own address from `weave expose` whose subnet overlaps `subnet`.

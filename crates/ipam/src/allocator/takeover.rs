@@ -32,10 +32,11 @@ use super::absentees::{absent_by, required_consents, timed_out};
 use super::context::Context;
 use super::tally::Tally;
 use super::transfer::serve_claims;
-use super::voting::{age, takeover_after};
+use super::voting::takeover_after;
 use crate::ScopedSubnet;
 use crate::range::{RangeSet, describe};
 use crate::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
+use crate::stake::STAKES;
 use crate::state::Entry;
 use crate::wire::{Confirmation, Consent, Message};
 
@@ -165,7 +166,8 @@ impl Takeovers {
             }
         }
 
-        let newly_evicted = &peer_state.removed - &cx.state().removed;
+        let mut newly_evicted = peer_state.removed.to_vec();
+        newly_evicted.retain(|evicted| !cx.state().removed.contains(evicted));
         if !newly_evicted.is_empty() {
             // The taker's ring state must be on disk before that of the previous owner is dropped.
             cx.peers.persist(&mut cx.ledger);
@@ -175,21 +177,6 @@ impl Takeovers {
         }
 
         true
-    }
-
-    /// Starts a new incarnation if other peers know a later one of this peer, which means that its
-    /// state was lost or restored from an older copy.
-    pub(super) fn check_own_history(&mut self, cx: &mut Context) {
-        let Some(latest) = cx.peers.view().of(cx.config().me) else {
-            return;
-        };
-        if latest.generation <= cx.state().generation {
-            return;
-        }
-
-        warn!("the IPAM state on this host was lost or is outdated; rejoining the ring");
-
-        self.start_incarnation(cx, latest.generation);
     }
 
     /// Starts an incarnation whose generation number is above `at_least` and the current one.
@@ -214,7 +201,7 @@ impl Takeovers {
         let mut candidates = due_for_takeover(cx);
         candidates.retain(|candidate| {
             let required = required_consents(cx, *candidate);
-            required.iter().all(|peer| cx.peers.is_reachable(*peer))
+            required.iter().all(|peer| cx.peers.can_consent(*peer))
         });
 
         // A dead taker keeps the transfers of all consenting peers suspended, so it goes first.
@@ -238,7 +225,7 @@ impl Takeovers {
         } else {
             // A newcomer may be short-lived, and would take the ranges and slots with it.
             let order = |taker: Incarnation| {
-                let is_newcomer = age(cx, &taker) < takeover_after(cx);
+                let is_newcomer = cx.age(&taker) < takeover_after(cx);
                 (is_newcomer, distance(taker.peer, target.peer))
             };
             let own = order(cx.state().incarnation());
@@ -291,8 +278,8 @@ impl Takeovers {
         }
 
         let required = required_consents(cx, target);
-        if required.iter().any(|peer| !cx.peers.is_reachable(*peer)) {
-            self.withdraw_proposal(cx, "a host that must consent is unreachable");
+        if required.iter().any(|peer| !cx.peers.can_consent(*peer)) {
+            self.withdraw_proposal(cx, "a host that must consent is unable to");
             return;
         }
 
@@ -355,7 +342,7 @@ impl Takeovers {
             self.forget(cx, target);
             return;
         };
-        let Some(own) = cx.state().to_peer_state(cx.config()) else {
+        let Some(own) = cx.own_ring_state() else {
             return;
         };
 
@@ -382,12 +369,24 @@ impl Takeovers {
             cx.ledger.persist(Entry::Static(*key));
         }
 
+        // The evictions of an epoch that has lost are void. Repeating one would make a member of
+        // this epoch give up ranges that nobody takes over.
+        let mut announced: BTreeSet<Incarnation> = dead.removed.iter().copied().collect();
+        if dead.epoch < own.epoch {
+            announced.remove(&own.incarnation(cx.config().me));
+            for (peer, peer_state) in cx.ring_peers() {
+                if peer_state.epoch == own.epoch {
+                    announced.remove(&peer_state.incarnation(peer));
+                }
+            }
+        }
+
         // A peer that is left out stops advertising its evictions when it enters the new epoch. An
         // evicted peer would then never learn why the others ignore it.
-        let mut announced = dead.removed;
         for (peer, peer_state) in cx.ring_peers() {
             if !required.contains(&peer) {
-                announced.extend(peer_state.removed.intersection(&cx.state().removed));
+                let theirs = peer_state.removed.iter().copied();
+                announced.extend(theirs.filter(|evicted| cx.state().removed.contains(evicted)));
             }
         }
 
@@ -627,10 +626,10 @@ fn log_eviction(cx: &Context, evicted_by_us: Option<&str>) {
 /// Confirms to a peer that it has not been evicted, if that is so.
 pub(super) fn handle_eviction_check(cx: &mut Context, sender: Incarnation, id: u64) {
     // The sender will learn of the takeover from the taker's ring state.
-    if cx.state().has_agreed_to_evict(sender) {
+    if cx.state().has_agreed_to_evict(sender) || cx.peers.is_forgetful(sender.peer) {
         debug!(
             peer = cx.peers.label(sender.peer),
-            "ignoring the eviction check of an evicted peer"
+            "ignoring the eviction check of an evicted or outdated peer"
         );
         return;
     }
@@ -683,6 +682,12 @@ fn is_acceptable(cx: &Context, proposal: &TakeoverProposal) -> bool {
     }
     // One of the two peers has not yet learned of an earlier takeover.
     if state.ring_id().is_some() && proposal.epoch != state.epoch() {
+        return false;
+    }
+
+    // An earlier version would take whole slots, of which other peers own parts.
+    let taker = cx.peers.view().get(&proposal.taker);
+    if taker.is_some_and(|taker| taker.extension.is_none()) && cx.ring_subnets().contains(&STAKES) {
         return false;
     }
 
@@ -840,6 +845,7 @@ fn describe_all(ranges: &BTreeMap<ScopedSubnet, RangeSet>) -> String {
     describe(
         ranges
             .iter()
+            .filter(|(subnet, _)| **subnet != STAKES)
             .flat_map(|(subnet, set)| set.iter().map(|range| (subnet.net, range))),
     )
 }

@@ -11,6 +11,7 @@ use super::search::{Searches, no_free_addresses};
 use crate::holder::Holder;
 use crate::range::{Range, describe};
 use crate::ring::{Incarnation, PeerRingState, Transfer};
+use crate::stake::STAKES;
 use crate::state::{AddressKey, Entry};
 use crate::wire::{Message, RangeRequest, Refusal};
 use crate::{AddressSpace, ScopedSubnet};
@@ -101,6 +102,9 @@ fn donate(cx: &mut Context, requester: Incarnation, request: &RangeRequest) -> R
     check_can_donate(cx, requester)?;
 
     let (ring_subnet, wanted, space) = request.need;
+    if ring_subnet == STAKES {
+        return Err(no_free_addresses());
+    }
     if wanted.len() == 1 {
         return donate_address(cx, requester, (ring_subnet, wanted.first), space);
     }
@@ -118,7 +122,7 @@ fn donate(cx: &mut Context, requester: Incarnation, request: &RangeRequest) -> R
 }
 
 /// Checks that a request is well-formed, and that its sender is in step with this peer.
-fn check_request(
+pub(super) fn check_request(
     cx: &Context,
     requester: Incarnation,
     request: &RangeRequest,
@@ -153,7 +157,7 @@ fn check_request(
 }
 
 /// Returns whether a transfer in flight satisfies the request, which is then a retransmission.
-fn is_in_flight(cx: &Context, requester: Incarnation, request: &RangeRequest) -> bool {
+pub(super) fn is_in_flight(cx: &Context, requester: Incarnation, request: &RangeRequest) -> bool {
     let (ring_subnet, wanted, _) = request.need;
 
     cx.state().transfers.iter().any(|transfer| {
@@ -213,6 +217,10 @@ pub(super) fn check_can_donate(cx: &Context, to: Incarnation) -> Result<(), Refu
     }
     if cx.state().removed.contains(&to) {
         return Err(unavailable("has evicted this host"));
+    }
+
+    if cx.peers.is_forgetful(to.peer) {
+        return Err(unavailable("is waiting for this host to rejoin the ring"));
     }
 
     // If the recipient died, nobody would take the range over.
@@ -276,7 +284,10 @@ fn accept_transfers(
     let mut accepted = Vec::new();
     for transfer in &peer_state.transfers {
         let is_new = last_accepted.is_none_or(|last| transfer.number > last);
-        if transfer.to == me && is_new && transfer.range.is_within(&transfer.ring_subnet) {
+        // An earlier version would keep using a stake that it has transferred.
+        let is_valid = transfer.range.is_within(&transfer.ring_subnet)
+            && (transfer.ring_subnet != STAKES || peer_state.excepted(transfer).is_some());
+        if transfer.to == me && is_new && is_valid {
             accepted.push(transfer.clone());
         }
     }
@@ -285,7 +296,7 @@ fn accept_transfers(
     }
 
     accepted.sort_by_key(|transfer| transfer.number);
-    for transfer in &accepted {
+    for transfer in accepted.iter().filter(|one| one.ring_subnet != STAKES) {
         info!(
             peer = cx.peers.label(donor.peer),
             range = %describe([(transfer.ring_subnet.net, transfer.range)]),
@@ -303,5 +314,16 @@ fn accept_transfers(
         searches.handle_transfer(donor.peer, transfer);
     }
     cx.fence.restart_renewal();
-    cx.ledger.persist(Entry::Accept(donor, accepted));
+
+    // A crash may keep any number of these entries, so they must be in the donor's order.
+    for run in accepted.chunk_by(|one, next| ![one.ring_subnet, next.ring_subnet].contains(&STAKES))
+    {
+        let entry = match peer_state.excepted(&run[0]) {
+            Some(excepted) if run[0].ring_subnet == STAKES => {
+                Entry::AcceptStake(donor, run[0].clone(), excepted.clone())
+            }
+            _ => Entry::Accept(donor, run.to_vec()),
+        };
+        cx.ledger.persist(entry);
+    }
 }

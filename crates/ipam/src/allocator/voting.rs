@@ -53,6 +53,9 @@ const STAGGER_DELAY: Duration = Duration::from_secs(2);
 /// How long a proposal has to be chosen before another one replaces it.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The number of proposals after which a peer waits for a majority to accept the latest.
+const MAX_UNANSWERED: usize = 4;
+
 /// This peer's part in choosing the electorate.
 #[derive(Debug, Default)]
 pub(super) struct Voting {
@@ -119,7 +122,7 @@ impl Voting {
         let is_settled = tally.last_number() == current.number
             && proposal.voters == current.voters
             && proposal.absent.keys().eq(current.absent.keys());
-        if is_settled || !tally.has_majority() {
+        if is_settled || !tally.has_majority() || !may_propose(cx) {
             return;
         }
 
@@ -171,10 +174,19 @@ pub(super) fn is_sole_witness(cx: &Context) -> bool {
     is_missed
 }
 
-/// Returns the time since an incarnation began, by the wall clock.
-pub(super) fn age(cx: &Context, incarnation: &Incarnation) -> Duration {
-    let began = Duration::from_millis(incarnation.generation);
-    cx.clock().time.saturating_sub(began)
+/// Returns whether this peer may add to its proposals that have not been chosen.
+///
+/// Each of them counts until a later one is chosen, so they would pile up while a reachable voter
+/// accepts none, as with a full disk.
+fn may_propose(cx: &Context) -> bool {
+    let electorates = &cx.state().electorates;
+    let has_caught_up = |other: &Incarnation, peer_state: &PeerRingState| {
+        let last = peer_state.electorates.last();
+        cx.peers.is_current(other.peer)
+            && last.is_some_and(|last| last.number >= electorates.last_number())
+    };
+    electorates.accepted.len() < MAX_UNANSWERED
+        || Tally::of(cx.state(), &cx.peers, has_caught_up).has_majority()
 }
 
 /// Returns the voters that the electorate should have.
@@ -206,7 +218,7 @@ fn is_established(cx: &Context, incarnation: &Incarnation) -> bool {
         peer_state.map(|peer_state| &peer_state.slots)
     };
     let probation = takeover_after(cx).max(MIN_PROBATION);
-    slots.is_some_and(|slots| !slots.is_empty()) || age(cx, incarnation) >= probation
+    slots.is_some_and(|slots| !slots.is_empty()) || cx.age(incarnation) >= probation
 }
 
 fn fill(

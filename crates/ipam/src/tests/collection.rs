@@ -106,6 +106,18 @@ fn lost_release_is_collected_without_a_restart() {
 }
 
 #[test]
+fn checking_a_partial_snapshot_does_not_count_as_a_miss() {
+    let mut host = Host::new(SUBNETS[0]);
+    let [running, starting] = [(); 2].map(|()| host.allocate(AddressSpace::Local));
+    let allocator = &host.peer.allocator;
+    assert!(allocator.is_covered_by(&local(&[running, starting])));
+    assert!(!allocator.is_covered_by(&local(&[running])));
+
+    let held = host.reconcile(&local(&[running]), MISSES_TO_COLLECT - 1);
+    assert_eq!(held.len(), 2);
+}
+
+#[test]
 fn starting_container_keeps_its_address_across_a_restart() {
     let mut host = Host::new(SUBNETS[0]);
     let starting = host.allocate(AddressSpace::Local);

@@ -21,6 +21,7 @@ mod departure;
 mod ranges;
 mod segments;
 mod statics;
+mod survival;
 
 const STEP: Duration = Duration::from_millis(10);
 
@@ -358,7 +359,7 @@ fn a_voter_whose_disk_is_full_waits() {
     one.allocate(1, now);
     two.settle();
     two.deliver_to(&mut one, now);
-    one.allocator.store_failed("disk full".to_owned());
+    one.allocator.store_failed("disk full".to_owned(), 0);
     one.settle();
     run_timers(&mut one, now, now + Duration::from_secs(5));
 }
@@ -886,7 +887,7 @@ fn clone_with_a_full_disk_owns_no_ranges() {
     let on_disk = original.allocator.state().clone();
     assert!(!on_disk.owned(&range().into()).is_empty());
     let mut clone = Peer::with(on_disk, 2, Init::Observer, now);
-    clone.allocator.store_failed("no space left".to_owned());
+    clone.allocator.store_failed("no space left".to_owned(), 0);
     assert!(clone.allocator.state().owned(&range().into()).is_empty());
     clone.allocator.store_recovered();
     clone.settle();
@@ -909,8 +910,7 @@ fn another_ring_is_reported_until_its_host_has_gone() {
 
     let conflicts = member.allocator.status().conflicts;
     assert_eq!(conflicts.len(), 1, "{conflicts:?}");
-    let remedy = "run `weave reset` on host3,";
-    assert!(conflicts[0].contains(remedy), "{conflicts:?}");
+    assert!(conflicts[0].contains("on host3,"), "{conflicts:?}");
 
     member.allocator.handle_unreachable(id(3), now);
     assert_eq!(member.allocator.status().conflicts, [""; 0]);
