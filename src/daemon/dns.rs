@@ -22,6 +22,7 @@ pub(super) fn start(
     let settings = &context.settings;
     if !settings.resolves_names() {
         mesh.set_records(Kind::NAME, &Records::default());
+        mesh.set_records(Kind::CLAIM, &Records::default());
         return None;
     }
 
@@ -37,7 +38,10 @@ pub(super) fn start(
     let dns = Dns::start(&config, context.store.clone(), mesh.publisher())
         .with_endpoints(NetworkSegments(networks.clone()));
 
-    tasks.spawn(dns.clone().follow(mesh.subscribe_to(&[Kind::NAME])));
+    tasks.spawn(dns.clone().follow_claims(mesh.subscribe_to(&[Kind::CLAIM])));
+    tasks.spawn(dns.clone().store_claims());
+    let events = mesh.subscribe_to(&[Kind::NAME, Kind::PEER]);
+    tasks.spawn(dns.clone().follow(events));
     if config.has_server {
         tasks.spawn(dns.clone().serve(config));
     }
@@ -58,7 +62,7 @@ pub(super) fn start_interceptor(
                 format!("containers cannot resolve names on other hosts: no thread: {error}");
             let remedy = "raise the daemon's limits on threads and open files, and restart it";
             let warning = Warning::new(Code::DNS_NOT_INTERCEPTED, message, remedy).outage();
-            context.warnings.set("dns thread", warning);
+            context.warnings.add_permanent(warning.about("dns thread"));
             None
         }
     }

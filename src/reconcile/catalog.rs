@@ -11,10 +11,9 @@ use weave_catalog::{
 };
 use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels};
 use weave_common::lookup::short_id;
-use weave_common::nicknames::short_list;
 use weave_common::swarm::TaskState;
 use weave_common::types::{EndpointId, NetworkId};
-use weave_common::warnings::{Code, Warning};
+use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_docker::engine;
 use weave_docker::mirror::{Container, Containers, Detail, Query};
 use weave_gateway::is_one_off;
@@ -23,9 +22,6 @@ use weave_plugin::sharing::SharingResolver;
 use weave_policy::Identity;
 
 use crate::subsystems::Subsystems;
-
-/// The subject of the warning.
-const SUBJECT: &str = "containers withheld from a catalog";
 
 /// Minimum interval between two publications, so that a burst of changes makes one.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,14 +48,15 @@ struct Candidate<'a> {
 /// waits only for changes of Docker's networks.
 pub(super) async fn publish(daemon: Arc<Subsystems>) {
     let mut networks = daemon.docker.networks.clone();
+    let source = daemon.warnings.source("");
     loop {
         let is_wanted = networks.borrow_and_update().as_deref().map(has_option);
         if is_wanted == Some(true) {
-            follow(&daemon).await;
+            follow(&daemon, &source).await;
         }
         if is_wanted.is_some() {
             daemon.catalog.publish(Publication::default());
-            daemon.warnings.clear(SUBJECT);
+            source.clear();
         }
 
         if networks.changed().await.is_err() {
@@ -73,11 +70,12 @@ fn has_option(networks: &[engine::Network]) -> bool {
 }
 
 /// Publishes after every change, until no network has the option.
-async fn follow(daemon: &Subsystems) {
+async fn follow(daemon: &Subsystems, source: &WarningSource) {
     let mut listed = daemon.docker.networks.clone();
     let mut containers = daemon.docker.containers.clone();
     // A network's first endpoint can change its segment.
     let mut joined = daemon.networks.joined();
+    let mut replaced = daemon.replaced_containers();
     if containers.wait_for(Containers::is_known).await.is_err() {
         return;
     }
@@ -90,14 +88,16 @@ async fn follow(daemon: &Subsystems) {
         }
         joined.mark_unchanged();
         let networks = networks(daemon, &definitions).await;
-        let candidates = candidates(&networks, &containers.borrow_and_update());
+        let mut candidates = candidates(&networks, &containers.borrow_and_update());
+        let replaced_now = replaced.borrow_and_update().clone();
+        candidates.retain(|one| !replaced_now.contains(short_id(&one.container.id)));
 
         let (publication, withheld) = collect(daemon, &networks, candidates).await;
         let is_pending = withheld.iter().any(|(_, why)| *why == Withheld::Pending);
         let is_first = daemon.catalog.publication().is_none();
         if !(is_pending && is_first && Instant::now() < first_deadline) {
             daemon.catalog.publish(publication);
-            daemon.warnings.note(SUBJECT, warning(&withheld));
+            source.replace(withheld.iter().map(warning));
         }
 
         sleep(MIN_INTERVAL).await;
@@ -105,6 +105,7 @@ async fn follow(daemon: &Subsystems) {
             Ok(()) = listed.changed() => {}
             Ok(()) = containers.changed() => {}
             Ok(()) = joined.changed() => {}
+            Ok(()) = replaced.changed() => {}
             () = sleep(RETRY_DELAY), if is_pending => {}
             else => return,
         }
@@ -157,8 +158,11 @@ async fn networks(daemon: &Subsystems, definitions: &[engine::Network]) -> Vec<N
 /// Returns the candidates, oldest first, so that a new one never displaces a running site.
 fn candidates<'a>(networks: &'a [Network], containers: &Containers) -> Vec<Candidate<'a>> {
     let mut candidates = Vec::new();
-    // A container leaves with its stop signal, while it can still finish its requests.
-    for container in containers.running().filter(|c| !containers.is_stopping(c)) {
+    // A container leaves when it begins to stop, while it can still finish its requests.
+    let is_listed = |c: &Container| {
+        !containers.is_stopping(c) && !containers.is_warming_up(c) && !containers.has_ended(c)
+    };
+    for container in containers.running().filter(|c| is_listed(c)) {
         for (endpoint, settings) in container.endpoints() {
             if let Some(network) = networks
                 .iter()
@@ -272,13 +276,8 @@ fn first_alias<'a>(candidate: &Candidate<'_>, detail: &'a Detail) -> Option<&'a 
     endpoint.aliases.iter().filter(|alias| *alias != id).min()
 }
 
-fn warning(withheld: &[(String, Withheld)]) -> Option<Warning> {
-    if withheld.is_empty() {
-        return None;
-    }
-
-    let reasons = withheld.iter().map(|(name, why)| format!("{name} ({why})"));
-    let message = format!("the catalog withholds {}", short_list(reasons));
-    let remedy = "remove that cause, and recreate each container";
-    Some(Warning::new(Code::CATALOG_WITHHELD, message, remedy))
+fn warning((name, why): &(String, Withheld)) -> Warning {
+    let message = format!("the catalog withholds {name} ({why})");
+    let remedy = "remove that cause, and recreate the container";
+    Warning::new(Code::CATALOG_WITHHELD, message, remedy).about(name)
 }

@@ -3,7 +3,7 @@
 use weave_common::golden::{assert_bytes, assert_format};
 use weave_network::record::Record;
 
-use crate::record::Header;
+use crate::record::{Header, JUNIOR};
 use crate::testing::{labels, network};
 use crate::{Entry, Health, Publication};
 
@@ -34,6 +34,8 @@ fn catalog_records() {
         let name = format!("record/catalog-entry-{health}");
         assert_format(&name, &entry, Entry::encode, |b| Entry::decode(b).ok());
     }
+
+    assert_bytes("record/catalog-junior-key", format!("{JUNIOR}{}", entry.id));
 
     let mut publication = Publication::new(vec![network.clone()]);
     let endpoint = "0123456789abcdef".parse().unwrap();

@@ -15,6 +15,7 @@ mod listing;
 mod prefixes;
 mod publication;
 mod record;
+mod seniority;
 mod shell;
 mod socket;
 mod status;

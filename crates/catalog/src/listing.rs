@@ -12,7 +12,9 @@ use weave_network::record::{EndpointRecord, Record};
 
 use crate::prefixes::Prefixes;
 use crate::publication::Network;
-use crate::record::{Entry, Header, MAX_ENTRY_BYTES, MAX_HOST_BYTES, SEPARATOR, is_valid_name};
+use crate::record::{
+    Entry, Header, JUNIOR, MAX_ENTRY_BYTES, MAX_HOST_BYTES, SEPARATOR, is_valid_name,
+};
 
 /// The number of departed containers that can still be inspected. A client needs only those that
 /// leave between its list and its inspections.
@@ -33,6 +35,20 @@ pub struct Listing {
     pub(crate) options: BTreeMap<PeerId, Option<Prefixes>>,
     /// The hosts of which some container was refused.
     pub(crate) refused: BTreeSet<PeerId>,
+    /// The containers that are withheld in favour of another project.
+    pub(crate) clashes: Vec<Clash>,
+    /// The hosts and IDs of the containers that are withheld on their own host.
+    pub(crate) juniors: BTreeSet<(PeerId, String)>,
+}
+
+/// Two containers that must not both define one of Traefik's names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Clash {
+    /// The name, as in `http.routers.shop`.
+    pub name: String,
+    /// The container that prevails; `None` while its project is absent.
+    pub first: Option<Arc<Listed>>,
+    pub withheld: Arc<Listed>,
 }
 
 /// A container in a [`Listing`].
@@ -55,6 +71,8 @@ impl Listing {
             generation: 0,
             options: BTreeMap::new(),
             refused: BTreeSet::new(),
+            clashes: Vec::new(),
+            juniors: BTreeSet::new(),
         }
     }
 
@@ -66,6 +84,10 @@ impl Listing {
 
         for (key, value) in catalog.iter() {
             let key = str::from_utf8(key).unwrap_or_default();
+            if let Some(id) = key.strip_prefix(JUNIOR) {
+                self.juniors.insert((owner, id.to_owned()));
+                continue;
+            }
             let Some((network, endpoint)) = key.split_once(SEPARATOR) else {
                 if let Ok(header) = Header::decode(value)
                     && header.segment == self.network.segment
@@ -90,6 +112,13 @@ impl Listing {
                 self.refused.insert(owner);
             }
         }
+    }
+
+    /// Returns the keys of the [`JUNIOR`] records for the withheld containers of a host.
+    pub(crate) fn junior_keys(&self, host: PeerId) -> impl Iterator<Item = String> {
+        let withheld = self.clashes.iter().map(|clash| &clash.withheld);
+        let own = withheld.filter(move |one| one.owner == host);
+        own.map(|one| format!("{JUNIOR}{}", one.entry.id))
     }
 
     /// Returns the IPv4 address in an endpoint's record, if it is on the network's segment.

@@ -170,9 +170,14 @@ impl Publication {
 
     /// Returns the last records of a daemon that stops on request.
     pub(crate) fn final_records(&self) -> Records {
+        self.records_with([STOPPED])
+    }
+
+    /// Returns the records, and an empty one for each of `keys`.
+    pub(crate) fn records_with<'a>(&self, keys: impl IntoIterator<Item = &'a str>) -> Records {
         let records = self.records();
-        let stopped = (STOPPED.as_bytes(), &[][..]);
-        records.iter().chain([stopped]).collect()
+        let empty = keys.into_iter().map(|key| (key.as_bytes(), &[][..]));
+        records.iter().chain(empty).collect()
     }
 }
 

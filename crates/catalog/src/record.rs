@@ -30,6 +30,10 @@ pub(crate) const SEPARATOR: char = '/';
 /// The key of an empty record, which says that the owner's containers have outlived its daemon.
 pub(crate) const STOPPED: &str = "stop";
 
+/// Begins the key of an empty record, which says that the owner withholds one of its own containers
+/// in favour of another project. The container's ID in the catalog follows.
+pub(crate) const JUNIOR: &str = "junior:";
+
 /// Announces that a host has a network with the option.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
@@ -100,6 +104,14 @@ impl Entry {
     /// Returns whether a proxy sends requests to the container.
     pub(crate) fn is_ready(&self) -> bool {
         !self.is_paused && matches!(self.health, None | Some(Health::Healthy))
+    }
+
+    /// Returns the Compose project or the stack.
+    pub(crate) fn project(&self) -> Option<&str> {
+        match &self.compose {
+            Some((project, _)) => Some(project),
+            None => self.group.split_once('/').map(|(stack, _)| stack),
+        }
     }
 
     /// Returns what replicas have in common.

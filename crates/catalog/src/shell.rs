@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -15,13 +15,14 @@ use tokio::time::{sleep, sleep_until, timeout};
 use weave_common::nicknames::Nicknames;
 use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::tick;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
 use weave_mesh::{Kind, Mesh, MeshEvent, Presence, Records};
 use weave_network::record::EndpointRecord;
 use weave_network::{EndpointPorts, Stores};
 
 use crate::listing::Listing;
 use crate::publication::{Network, Publication};
+use crate::seniority::Seniority;
 use crate::socket::Socket;
 use crate::status::{self, CatalogStatus};
 use crate::table::{KnownHosts, Table};
@@ -76,6 +77,9 @@ pub struct Catalog {
 struct Memory {
     networks: BTreeSet<String>,
     hosts: KnownHosts,
+    /// By the name of the network.
+    #[serde(default)]
+    seniority: BTreeMap<String, Seniority>,
 }
 
 /// The task behind a [`Catalog`].
@@ -84,6 +88,8 @@ struct Worker {
     deps: Dependencies,
     memory: Saved<Memory>,
     saved: Saved<Publication>,
+    failed_sockets: WarningSource,
+    namesakes: WarningSource,
 }
 
 impl Catalog {
@@ -106,6 +112,8 @@ impl Catalog {
             catalog: catalog.clone(),
             memory: Saved::load(&MEMORY, &deps.stores.durable),
             saved,
+            failed_sockets: deps.warnings.source("catalog sockets"),
+            namesakes: deps.warnings.source("catalog names"),
             deps,
         };
         worker.set_sockets(&worker.memory.content().networks);
@@ -210,7 +218,8 @@ impl Worker {
         let me = self.deps.mesh.id();
         let mut events = self.deps.mesh.subscribe_to(Table::KINDS);
         let mut publications = self.catalog.publication.subscribe();
-        let mut published = Arc::default();
+        let mut published = Arc::<Publication>::default();
+        let mut gossiped = None;
 
         loop {
             let publication = publications.borrow_and_update().clone();
@@ -219,7 +228,6 @@ impl Worker {
             };
             if publication != published {
                 let records = publication.records();
-                self.deps.mesh.set_records(Kind::CATALOG, &records);
                 table.set_records(me, Kind::CATALOG, records, Presence::Reachable);
                 self.saved.update(Publication::clone(&publication));
                 published = publication;
@@ -233,7 +241,18 @@ impl Worker {
             table.handle_timeout(Instant::now());
 
             let are_open = self.update(&table, &published.networks);
-            let retry = (!are_open).then(|| Instant::now() + RETRY_DELAY);
+            let listings = self.catalog.listings();
+            let juniors = BTreeSet::from_iter(listings.iter().flat_map(|one| one.junior_keys(me)));
+            let current = (Arc::clone(&published), juniors);
+            if gossiped.as_ref() != Some(&current) {
+                let records = published.records_with(current.1.iter().map(String::as_str));
+                self.deps.mesh.set_records(Kind::CATALOG, &records);
+                gossiped = Some(current);
+            }
+
+            // No event announces that an absent project has lost its place.
+            let has_clashes = listings.iter().any(|one| !one.clashes.is_empty());
+            let retry = (!are_open || has_clashes).then(|| Instant::now() + RETRY_DELAY);
             let deadline = table.poll_timeout().into_iter().chain(retry).min();
 
             sleep(UPDATE_INTERVAL).await;
@@ -263,11 +282,19 @@ impl Worker {
         let mut memory = self.memory.content().clone();
         memory.networks = networks.iter().map(|one| one.name.clone()).collect();
         let are_open = self.set_sockets(&memory.networks);
+        memory
+            .seniority
+            .retain(|name, _| memory.networks.contains(name));
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
 
         for network in networks {
             // Old Engines allow several networks of one name, and serving either could misroute.
             let is_unique = networks.iter().filter(|n| n.name == network.name).count() == 1;
-            let listing = table.listing(network).filter(|_| is_unique);
+            let mut listing = table.listing(network).filter(|_| is_unique);
+            if let Some(listing) = &mut listing {
+                let seniority = memory.seniority.entry(network.name.clone()).or_default();
+                seniority.apply(listing, now);
+            }
             if let Some(socket) = self.catalog.sockets.lock().get(&network.name) {
                 socket.set_listing(listing);
             }
@@ -319,7 +346,7 @@ impl Worker {
         }
 
         let are_open = warning.is_none();
-        self.deps.warnings.note("catalog sockets", warning);
+        self.failed_sockets.replace(warning);
         are_open
     }
 
@@ -327,7 +354,7 @@ impl Worker {
         let message = "cannot serve a catalog, because two networks have its name";
         let warning = has_namesakes
             .then(|| Warning::new(Code::CATALOG_FAILED, message, "remove one of the networks"));
-        self.deps.warnings.note("catalog names", warning);
+        self.namesakes.replace(warning);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The catalogs in `weave status`, and the warnings that follow from a listing.
 //!
-//! Local users can read the status, so it contains no labels.
+//! Local users can read the status, so it contains no values of labels.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -64,6 +64,7 @@ pub(crate) fn warnings(listing: &Listing, nicknames: &Nicknames) -> Vec<Warning>
     let network = &listing.network.name;
     let mut warnings = Vec::from_iter(disagreement(listing, nicknames));
     warnings.extend(collision(listing, nicknames));
+    warnings.extend(clashes(listing, nicknames));
 
     if !listing.refused.is_empty() {
         let hosts = nicknames.list(listing.refused.iter().copied());
@@ -102,6 +103,49 @@ fn disagreement(listing: &Listing, nicknames: &Nicknames) -> Option<Warning> {
         ),
         "create the network with the same option on all hosts",
     ).about(format!("{} option", listing.network.name)))
+}
+
+/// Returns an outage for each project that is withheld in favour of another.
+fn clashes(listing: &Listing, nicknames: &Nicknames) -> Vec<Warning> {
+    let network = &listing.network.name;
+    let describe = |listed: &Listed| {
+        let container = format!(
+            "{} on {}",
+            listed.entry.name,
+            nicknames.unique(listed.owner)
+        );
+        match listed.entry.project() {
+            Some(project) => format!("project {project} ({container})"),
+            None => format!("container {container}"),
+        }
+    };
+
+    const ABSENT: &str = "a project that has been absent for less than ten minutes";
+
+    let mut by_party = BTreeMap::new();
+    for clash in &listing.clashes {
+        let entry = &clash.withheld.entry;
+        let party = entry.project().unwrap_or(&entry.name);
+        by_party.entry(party).or_insert(clash);
+    }
+
+    let mut warnings = Vec::new();
+    for (party, clash) in by_party {
+        let message = format!(
+            "the catalog of network {network} withholds {}, because {} already defines traefik.{}",
+            describe(&clash.withheld),
+            clash
+                .first
+                .as_deref()
+                .map_or_else(|| ABSENT.to_owned(), describe),
+            clash.name,
+        );
+        let remedy = "give its routers, services and middlewares names of their own, for example \
+                      with ${COMPOSE_PROJECT_NAME} in a list of labels";
+        let warning = Warning::new(Code::CATALOG_CONFLICT, message, remedy);
+        warnings.push(warning.about(format!("{network} {party}")).outage());
+    }
+    warnings
 }
 
 /// Warns about containers that differ, but get the same default name in Traefik.

@@ -11,6 +11,7 @@
 
 mod acl;
 mod answer;
+mod claims;
 mod counters;
 mod demand;
 mod fallback;
@@ -22,11 +23,13 @@ mod hold;
 mod host;
 mod intercept;
 mod local;
+mod name;
 mod outbound;
 mod record;
 mod sandbox;
 mod server;
 mod status;
+mod swarm;
 mod table;
 mod upstream;
 
@@ -46,7 +49,7 @@ use weave_common::lookup::Ambiguous;
 use weave_common::quota::Quota;
 use weave_common::store::{Discard, Document, Saved, Store, StoreError};
 use weave_common::task::run_blocking;
-use weave_common::types::{DnsName, PeerId};
+use weave_common::types::{DnsName, PeerId, SegmentId};
 use weave_mesh::{Kind, MeshEvents, Records};
 use weave_resolver::{DNS_PORT, Resolver};
 use weave_sandbox::Outcomes;
@@ -54,6 +57,8 @@ use weave_sandbox::Outcomes;
 pub use self::acl::Bridges;
 pub use self::answer::Subnets;
 use self::answer::Zone;
+use self::claims::Claims;
+pub use self::claims::{CLAIMS_DOCUMENT, DataHolder, NameTaken, NewContainer};
 use self::counters::Counters;
 use self::demand::{Demand, Holder};
 pub use self::hold::Endpoints;
@@ -62,11 +67,13 @@ use self::host::no_bridge_reason;
 pub use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
+pub use self::name::registered_name;
 pub use self::outbound::{ContainerPolicy, OutboundPolicy};
 pub use self::record::{Binding, can_read_records};
 pub use self::sandbox::{OtherNames, Sandbox, SandboxNetwork, Sandboxes};
 use self::server::Server;
 pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
+pub use self::swarm::{LocalTask, TaskEndpoint, TaskStage};
 use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
 
@@ -279,6 +286,7 @@ struct Shared {
     publish: Mutex<Publish>,
     /// Serialises changes to the added names, including the disk write.
     store: Mutex<Store>,
+    claims: Claims,
     upstreams: Upstreams,
     /// Limits the UDP queries that are held until their client is identified, by their interface.
     /// Their source addresses can be forged at will.
@@ -332,6 +340,7 @@ impl Dns {
         let shared = Shared {
             zone: RwLock::new(Zone::new(config.domain.clone(), config.ttl, table)),
             publish: Mutex::new(Box::new(publish)),
+            claims: Claims::load(config.id, &store),
             store: Mutex::new(store),
             upstreams: Upstreams::default(),
             waiting: Quota::new(MAX_WAITING, MAX_QUERIES_PER_CLIENT),
@@ -353,6 +362,7 @@ impl Dns {
         };
 
         dns.change(|zone| zone.local.handle_added(added));
+        dns.update_claims();
         dns
     }
 
@@ -364,12 +374,13 @@ impl Dns {
         self
     }
 
-    /// Applies mesh events until the mesh shuts down.
+    /// Applies the mesh's events about names and peers until it shuts down.
     pub async fn follow(self, mut mesh_events: MeshEvents) {
         let mut batch = Vec::new();
         while mesh_events.recv_many(&mut batch, BATCH_SIZE).await > 0 {
             self.shared.write(|zone| {
                 for event in batch.drain(..) {
+                    zone.swarm.handle_mesh_event(&event);
                     zone.table.handle_mesh_event(event);
                 }
             });
@@ -526,8 +537,17 @@ impl Dns {
             }
             zone.table.handle_complete();
         });
+        self.update_claims();
         if has_clients {
             self.shared.demand_changed.notify_one();
+        }
+    }
+
+    /// Replaces the local tasks of swarm services. `None` means that they are unknown.
+    pub fn set_tasks(&self, tasks: Option<Vec<LocalTask>>) {
+        let is_same = |zone: &Zone| zone.swarm.tasks() == tasks.as_deref();
+        if !self.shared.read(is_same) {
+            self.change(|zone| zone.swarm.handle_tasks(tasks, &zone.domain));
         }
     }
 
@@ -551,23 +571,40 @@ impl Dns {
         self.shared.read(|zone| qualify(&zone.domain, name))
     }
 
-    /// Adds a name and persists it.
+    /// Adds a name and persists it. If the name leads to data, it leaves all other hosts.
     pub fn add(&self, request: NameRequest) -> Result<(), DnsError> {
-        self.change_added(|local, domain| local.with_name(domain, request))
+        let target = |zone: &Zone| zone.local.target(&zone.domain, &request);
+        let (id, name) = self.shared.read(target)?;
+        self.change_added(|local, domain| local.with_name(domain, request))?;
+        self.renew_claim(&id, &name);
+        Ok(())
     }
 
     /// Removes names added with [`add`](Self::add). An omitted name or address list matches all.
     pub fn remove(&self, request: NameRequest) -> Result<(), DnsError> {
-        self.change_added(|local, domain| local.without_name(domain, request))
+        let id = self.shared.read(|zone| zone.local.id_in(&request))?;
+        self.change_added(|local, domain| local.without_name(domain, request))?;
+        self.release_claims(&id);
+        Ok(())
     }
 
-    /// Returns the IDs of containers that have added names but are not running.
+    /// Returns the full or short IDs of containers that have added names or claims, but may not be
+    /// running.
     pub fn absent_containers(&self) -> BTreeSet<String> {
-        self.shared.read(|zone| zone.local.absent_containers())
+        let mut absent = self.shared.claims.idle_holders();
+        absent.extend(self.shared.read(|zone| zone.local.absent_containers()));
+        absent
     }
 
-    /// Removes the added names of a deleted container.
+    /// Removes the added names and the claims of a deleted container.
     pub fn forget_container(&self, id: &str) -> Result<(), DnsError> {
+        self.release_claims(id);
+        if !self
+            .shared
+            .read(|zone| zone.local.absent_containers().contains(id))
+        {
+            return Ok(());
+        }
         self.change_added(|local, _| Ok(local.without_container(id)))
     }
 
@@ -604,17 +641,38 @@ impl Dns {
         addresses.into_iter().map(|(address, _)| address).collect()
     }
 
+    /// Returns the names, without the domain, for which a local container has recently got several
+    /// containers on a segment.
+    pub fn shared_lookups(&self) -> Vec<(String, SegmentId)> {
+        self.shared.read(|zone| {
+            let prefix = format!("{}.", tree_key(zone.domain.as_str()));
+            let recent = zone.table.lookups.recent(Instant::now()).into_iter();
+            let short =
+                |(key, segment): (String, _)| Some((tree_key(key.strip_prefix(&prefix)?), segment));
+            recent.filter_map(short).collect()
+        })
+    }
+
     /// Returns the listen address, or the reason why the server is not listening.
     pub fn listening(&self) -> Result<SocketAddr, ListenError> {
         self.shared.listening.borrow().clone()
     }
 
-    /// Returns all entries, sorted by their labels from right to left.
+    /// Returns all entries but those that have lost their name, sorted by their labels from right to
+    /// left.
     pub fn entries(&self) -> Vec<DnsEntry> {
+        let read = |zone: &Zone| (zone.table.records(), zone.table.losers().clone());
+        let (hosts, losers) = self.shared.read(read);
+
         let mut entries = Vec::new();
-        for (owner, records, reachable) in self.shared.read(|zone| zone.table.records()) {
-            for (_, value) in records.iter() {
-                entries.extend(DnsEntry::all_of(owner, value, reachable));
+        for (owner, records, reachable) in hosts {
+            for (id, value) in records.iter() {
+                let mut all = DnsEntry::all_of(owner, value, reachable);
+                all.retain(|entry| {
+                    let segment = entry.segment.as_ref().map(SegmentId::as_str);
+                    !losers.contains(&tree_key(entry.name.as_str()), segment, owner, id)
+                });
+                entries.append(&mut all);
             }
         }
         entries
@@ -684,6 +742,7 @@ impl Dns {
         let (records, is_complete) = self.shared.write(|zone| {
             change(zone);
             let records = zone.local.records();
+            let records: Records = records.iter().chain(zone.swarm.records()).collect();
             zone.table.set_local(records.clone());
             (records, zone.table.is_complete())
         });

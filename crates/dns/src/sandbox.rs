@@ -18,11 +18,8 @@ pub struct Sandbox {
     pub is_inspected: bool,
     /// Whether the container has outbound policy.
     pub is_restricted: bool,
-    /// The local-scope networks, in the order in which Docker would search them.
+    /// The networks, in the order in which Docker would search them.
     pub networks: Vec<SandboxNetwork>,
-    /// The swarm networks, on which weaveDNS resolves only addresses and their `CONTAINER.NETWORK`.
-    /// Docker learns those late, for a task only once it is healthy, and never in IPv6.
-    pub swarm_networks: Vec<SandboxNetwork>,
     /// The names that Docker may resolve on the container's other networks.
     pub other_names: OtherNames,
 }
@@ -43,7 +40,7 @@ pub struct SandboxNetwork {
 /// The names on networks that are left to Docker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum OtherNames {
-    /// Any name may exist there. Only Docker knows the names on a swarm network, for example.
+    /// Any name may exist there. Only Docker knows the names on an overlay network, for example.
     #[default]
     Unknown,
     /// At most the names in these sets exist there. They are in lower case.
@@ -51,17 +48,18 @@ pub enum OtherNames {
 }
 
 impl Sandbox {
-    /// Returns whether only reverse lookups need to be diverted, and the queries that confirm them.
-    pub(super) fn is_on_standby(&self) -> bool {
-        self.networks.is_empty() && !self.is_restricted
+    /// Returns whether Docker can answer in place of an absent daemon. It has its own copy of the
+    /// names on swarm networks, but not of those on other networks, and no outbound policy.
+    pub(super) fn has_fallback(&self) -> bool {
+        !self.is_restricted && self.networks.iter().all(|one| one.segment.is_swarm())
     }
 
-    /// Returns the networks of both scopes.
-    pub(super) fn all_networks(&self) -> impl Iterator<Item = &SandboxNetwork> {
-        self.networks.iter().chain(&self.swarm_networks)
+    /// Returns whether one of the networks is a swarm's.
+    pub(super) fn is_in_swarm(&self) -> bool {
+        self.networks.iter().any(|one| one.segment.is_swarm())
     }
 
-    /// Returns whether one of the local-scope networks belongs to `segment`.
+    /// Returns whether one of the networks belongs to `segment`.
     pub(super) fn is_on(&self, segment: &str) -> bool {
         let mut networks = self.networks.iter();
         networks.any(|network| network.segment.as_str() == segment)
@@ -78,6 +76,7 @@ impl Sandbox {
             .filter_map(|network| network.name.as_deref());
 
         self.container.is_none()
+            || self.is_in_swarm()
             || self.other_names.may_contain(name)
             || starts.any(|start| self.other_names.may_contain(start))
             || networks.any(|network| name.ends_with(network))

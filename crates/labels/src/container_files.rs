@@ -13,8 +13,6 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde_json::Value;
 use tokio::sync::watch;
 use tracing::debug;
 use weave_common::labels::{ContainerLabels, OVERSIZED};
@@ -22,12 +20,14 @@ use weave_common::paths::Paths;
 use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_docker::abridge;
-use weave_docker::data_root::{CONFIG, DataRoot};
-use weave_docker::engine::{ContainerImage, HostConfig};
+use weave_docker::container_config::{CONFIG, ContainerConfig, State};
+use weave_docker::data_root::DataRoot;
+use weave_docker::engine::{ContainerImage, HostConfig, Timestamp};
 use weave_docker::mirror::Swarm;
 use weave_gateway::GATEWAY_LABELS;
 use weave_policy::{EGRESS, POLICY_LABELS};
 
+use super::data::DataMounts;
 use super::keys::{self, Place};
 use super::starting::{self, HOSTNAME, StartingContainer};
 
@@ -66,6 +66,19 @@ impl Mentions {
         egress: true,
         mistake: true,
     };
+
+    fn of(labels: &ContainerLabels) -> Self {
+        if labels.has(OVERSIZED) {
+            return Self::ALL;
+        }
+
+        Self {
+            policy: POLICY_LABELS.iter().any(|key| labels.has(key)),
+            gateway: GATEWAY_LABELS.iter().any(|key| labels.has(key)),
+            egress: labels.has(EGRESS),
+            mistake: keys::check(Place::ContainerLabel, labels.keys()).is_err(),
+        }
+    }
 }
 
 /// A container as its configuration describes it.
@@ -77,28 +90,31 @@ pub struct StoredContainer {
     pub labels: ContainerLabels,
     /// The container's image.
     pub image: ContainerImage,
-    /// When its latest run began, as Docker has written it.
-    pub started_at: String,
-    /// Whether its process is running, rather than waiting for its restart.
-    pub is_running: bool,
+    /// The value of `--hostname`, which defaults to the short ID.
+    pub hostname: String,
+    /// The mounts that may hold its data.
+    pub mounts: DataMounts,
+    /// When it was created.
+    pub created: Timestamp,
+    /// The state of its latest run.
+    pub state: State,
     /// Whether `docker stop` or `docker kill` has ended its last run. The API does not report that.
     pub is_stopped_by_user: bool,
     /// The IDs of its networks by name. An ID is empty until it has been connected.
     pub networks: BTreeMap<String, String>,
+    /// Its aliases on those of its `networks` on which it has any.
+    pub aliases: BTreeMap<String, Vec<String>>,
     /// The values of `--dns`.
     pub name_servers: Vec<IpAddr>,
     /// The values of `--add-host`, as `NAME:ADDRESS` or `NAME:host-gateway`.
     pub extra_hosts: Vec<String>,
     /// Whether it has `--privileged`, `NET_ADMIN` or `SYS_ADMIN`.
     pub is_privileged: bool,
+    /// The name of its OCI runtime, such as `runc`.
+    pub runtime: String,
 }
 
 impl StoredContainer {
-    /// Returns whether the container has ever run. Otherwise, its start time is Go's zero time.
-    pub fn has_started(&self) -> bool {
-        !self.started_at.is_empty() && !self.started_at.starts_with("0001-")
-    }
-
     /// Reads the container whose network namespace is at `sandbox` from the data root.
     pub(super) fn of_sandbox(root: &Path, sandbox: &Path) -> io::Result<Self> {
         let sandbox = sandbox.file_name().unwrap_or_default().to_string_lossy();
@@ -111,45 +127,40 @@ impl StoredContainer {
     }
 
     /// Reads the container with this ID from the data root.
-    pub(super) fn read(root: &Path, id: &str) -> io::Result<Self> {
-        let read = |name| -> io::Result<Value> {
-            let text = abridge::read_file(&root.join("containers").join(id).join(name))?;
-            Ok(serde_json::from_str(&text)?)
-        };
-        let config = read(CONFIG)?;
-        let host_config = read(HOST_CONFIG)?;
+    ///
+    /// # Errors
+    /// Fails if its files are missing or malformed.
+    pub fn read(root: &Path, id: &str) -> io::Result<Self> {
+        let directory = root.join("containers").join(id);
+        let stored = ContainerConfig::read(&directory)?;
+        let host_config = abridge::read_file(&directory.join(HOST_CONFIG))?;
+        let host_config: HostConfig = serde_json::from_str(&host_config)?;
 
         let mut networks = BTreeMap::new();
-        for (name, endpoint) in config["NetworkSettings"]["Networks"]
-            .as_object()
-            .into_iter()
-            .flatten()
-        {
-            let id = endpoint["NetworkID"].as_str().unwrap_or_default();
-            networks.insert(name.clone(), id.to_owned());
+        let mut aliases = BTreeMap::new();
+        for (name, endpoint) in &stored.network_settings.networks {
+            networks.insert(name.clone(), endpoint.network_id().to_owned());
+            if let Some(list) = endpoint.aliases() {
+                aliases.insert(name.clone(), list);
+            }
         }
 
-        let name = String::deserialize(&config["Name"])?;
-        let state = &config["State"];
-        let servers = host_config["Dns"].as_array().into_iter().flatten();
+        let servers = host_config.dns.iter();
         Ok(Self {
-            name: name.trim_start_matches('/').to_owned(),
-            labels: Option::deserialize(&config["Config"]["Labels"])?.unwrap_or_default(),
-            image: ContainerImage {
-                container: id.to_owned(),
-                id: String::deserialize(&config["Image"])?,
-                name: Option::deserialize(&config["Config"]["Image"])?.unwrap_or_default(),
-                manifest: Option::deserialize(&config["ImageManifest"])?,
-            },
-            started_at: Option::deserialize(&state["StartedAt"])?.unwrap_or_default(),
-            is_running: state["Running"] == true && state["Restarting"] != true,
-            is_stopped_by_user: config["HasBeenManuallyStopped"] == true,
+            name: stored.name().to_owned(),
+            image: stored.source_image(),
+            mounts: DataMounts::of_config(&stored, root),
+            labels: stored.config.labels,
+            hostname: stored.config.hostname,
+            created: stored.created,
+            state: stored.state,
+            is_stopped_by_user: stored.has_been_manually_stopped,
             networks,
-            name_servers: servers
-                .filter_map(|server| server.as_str()?.parse().ok())
-                .collect(),
-            extra_hosts: Option::deserialize(&host_config["ExtraHosts"])?.unwrap_or_default(),
-            is_privileged: HostConfig::deserialize(&host_config)?.is_privileged(),
+            aliases,
+            name_servers: servers.filter_map(|server| server.parse().ok()).collect(),
+            is_privileged: host_config.is_privileged(),
+            extra_hosts: host_config.extra_hosts,
+            runtime: host_config.runtime,
         })
     }
 }
@@ -172,6 +183,15 @@ impl ContainerFiles {
     pub async fn read(&self, id: &str) -> io::Result<StoredContainer> {
         let (this, id) = (self.clone(), id.to_owned());
         blocking(move || StoredContainer::read(&this.root(), &id)).await
+    }
+
+    /// Reads the container whose network namespace is at `sandbox`.
+    ///
+    /// # Errors
+    /// Fails if there is none, or if its files are missing or malformed.
+    pub async fn read_sandbox(&self, sandbox: &Path) -> io::Result<StoredContainer> {
+        let (this, sandbox) = (self.clone(), sandbox.to_owned());
+        blocking(move || StoredContainer::of_sandbox(&this.root(), &sandbox)).await
     }
 
     /// Returns when Docker last saved each of these containers, as far as that can be determined.
@@ -231,7 +251,7 @@ impl ContainerFiles {
             if known.contains_key(&id) {
                 continue;
             }
-            let config = match abridge::read_file(&directory.join(&id).join(CONFIG)) {
+            let labels = match ContainerConfig::read(&directory.join(&id)) {
                 // The container is being created or removed, unless Docker has begun to start it.
                 Err(error)
                     if error.kind() == io::ErrorKind::NotFound
@@ -244,19 +264,9 @@ impl ContainerFiles {
                     has_unreadable = true;
                     continue;
                 }
-                Ok(config) if config.contains(OVERSIZED) => {
-                    known.insert(id, Mentions::ALL);
-                    continue;
-                }
-                Ok(config) => config,
+                Ok(stored) => stored.config.labels,
             };
-            let mentions = Mentions {
-                policy: POLICY_LABELS.iter().any(|label| config.contains(label)),
-                gateway: GATEWAY_LABELS.iter().any(|label| config.contains(label)),
-                egress: config.contains(EGRESS),
-                mistake: may_have_unknown_key(&config),
-            };
-            known.insert(id, mentions);
+            known.insert(id, Mentions::of(&labels));
         }
 
         if has_unreadable {
@@ -269,15 +279,6 @@ impl ContainerFiles {
             mistake: all.mistake || one.mistake,
         }))
     }
-}
-
-/// Returns whether a container's configuration has a mistyped or misplaced label, or is malformed.
-fn may_have_unknown_key(config: &str) -> bool {
-    let Ok(config) = serde_json::from_str::<Value>(config) else {
-        return true;
-    };
-    let labels = config["Config"]["Labels"].as_object();
-    labels.is_some_and(|labels| keys::check(Place::ContainerLabel, labels.keys()).is_err())
 }
 
 /// Finds the ID of the container that owns a sandbox, given the start of the sandbox's ID.

@@ -184,7 +184,10 @@ impl Images {
                 add_image_labels(&mut labels, known.unwrap_or_default());
                 return Ok(Some(labels));
             }
-            Err(BlobError::Missing) if known.is_some() => return Ok(known),
+            // The stored labels may be the only copy.
+            Err(BlobError::Missing | BlobError::Unreadable(_)) if known.is_some() => {
+                return Ok(known);
+            }
             Err(error) => {
                 debug!(%error, manifest.digest, "failed to read the labels of a manifest");
                 if let Some(manifests) = self.state.lock().known.get_mut(&image.id) {

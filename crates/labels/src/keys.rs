@@ -12,8 +12,17 @@ use weave_common::labels::keys::{ALLOW, KEYS};
 
 const PREFIX: &str = "works.weave.";
 
-/// The prefixes that people write instead of [`PREFIX`].
-const MISTAKEN_PREFIXES: [&str; 2] = ["weave.", "weave.works."];
+/// The words of which people compose a prefix instead of [`PREFIX`], as in `io.weave.` or `weave-`.
+const PREFIX_WORDS: [&str; 8] = [
+    "weave",
+    "works",
+    "weaveworks",
+    "weavenet",
+    "net",
+    "io",
+    "com",
+    "org",
+];
 
 /// The label with which Weave Scope and Weave Net 2 mark their own images.
 const ROLE_LABEL: &str = "works.weave.role";
@@ -113,7 +122,10 @@ fn hint(place: Place, key: &str) -> Option<String> {
 
 /// Returns the restriction that a network option without our prefix is probably meant to be.
 fn restriction_without_prefix(key: &str) -> Option<&'static str> {
-    let name = key.strip_prefix("weave.").unwrap_or(key);
+    let name = ["weave.", "com.docker.network.driver."]
+        .iter()
+        .find_map(|prefix| key.strip_prefix(prefix));
+    let name = name.unwrap_or(key);
     if name.starts_with("encrypt") || strsim::osa_distance(name, ENCRYPTED_OPTION) <= MAX_EDITS {
         return Some(ENCRYPTED_OPTION);
     }
@@ -131,13 +143,8 @@ fn closest(key: &str) -> Option<(&'static str, &'static [Place])> {
         return Some(exact);
     }
 
+    let key = &with_our_prefix(key);
     let distance = |known: &str| {
-        for prefix in MISTAKEN_PREFIXES {
-            if key.strip_prefix(prefix) == known.strip_prefix(PREFIX) {
-                return 0;
-            }
-        }
-
         // Docker does not limit the length of a key, and the comparison takes quadratic time.
         match key.len().abs_diff(known.len()) {
             ..=MAX_LENGTH_DIFFERENCE => strsim::osa_distance(key, known),
@@ -154,6 +161,22 @@ fn closest(key: &str) -> Option<(&'static str, &'static [Place])> {
         .min_by_key(|(known, _)| distance(known))
 }
 
+/// Replaces a prefix that is a variation of ours.
+fn with_our_prefix(key: &str) -> String {
+    let mut name = key;
+    while let Some((word, rest)) = name.split_once(['.', '-', '_', '/'])
+        && PREFIX_WORDS.contains(&word)
+    {
+        name = rest;
+    }
+
+    // A key with a mistyped prefix, such as `works.waeve.allow`, is compared as it is.
+    if name == key || name.contains('.') {
+        return key.to_owned();
+    }
+    format!("{PREFIX}{name}")
+}
+
 fn list_keys(place: Place) -> String {
     let valid = KEYS.iter().filter(|(_, places)| places.contains(&place));
     let valid: Vec<_> = valid.map(|(key, _)| *key).collect();
@@ -165,7 +188,9 @@ fn list_keys(place: Place) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weave_common::labels::keys::{ADDRESSES, AUDIT, EGRESS, FIXED_IP, GATEWAY, PUBLISH};
+    use weave_common::labels::keys::{
+        ADDRESSES, AUDIT, EGRESS, FIXED_IP, GATEWAY, PUBLISH, REPLICAS,
+    };
 
     use super::*;
 
@@ -192,6 +217,13 @@ mod tests {
             "works_weave_allow",
             "weave.allow",
             "weave.works.allow",
+            "weave.alow",
+            "weave_allow",
+            "weave.works/allow",
+            "io.weave.allow",
+            "works.weavenet.allow",
+            "com.weaveworks.allow",
+            "works.allow",
         ] {
             let error = check(Place::NetworkOption, [&key.to_owned()]).unwrap_err();
             let expected = format!("unknown network option {key}; did you mean {ALLOW}?");
@@ -205,14 +237,20 @@ mod tests {
             hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
             format!(
                 "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {EGRESS}, {FIXED_IP}, {GATEWAY}, \
-                 {PUBLISH}, {TRUSTED}"
+                 {PUBLISH}, {REPLICAS}, {TRUSTED}"
             )
         );
     }
 
     #[test]
     fn keys_of_other_programs_are_ignored() {
-        for key in ["allow", "weave.version", "io.weaveworks.allow", ROLE_LABEL] {
+        for key in [
+            "allow",
+            "weave.version",
+            "io.weaver.allow",
+            "traefik.http.routers.weave.gateway",
+            ROLE_LABEL,
+        ] {
             assert_eq!(hint(Place::ContainerLabel, key), None, "{key}");
         }
     }
@@ -224,6 +262,7 @@ mod tests {
             "Encrypted",
             "encryption",
             "encrpyted",
+            "com.docker.network.driver.encrypted",
             "encrypted ",
         ] {
             let hint = hint(Place::NetworkOption, key);

@@ -1,6 +1,7 @@
 //! Reads the Weave Net labels and options of Docker's objects.
 
 pub mod container_files;
+pub mod data;
 pub mod endpoint_config;
 pub mod fixed_ip;
 mod images;

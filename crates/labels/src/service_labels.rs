@@ -13,22 +13,16 @@ use memchr::memmem;
 use thiserror::Error;
 use weave_common::labels::{ContainerLabels, LabelMap};
 use weave_common::swarm::SWARM_TASK;
+use weave_docker::protobuf::Field;
+use weave_docker::task_store::TASK_DATABASE;
 
 use super::keys::{self, Place, UnknownKey};
 
-/// The database of the node's tasks, below the data root. It has the format of bbolt, which stores
-/// each value in one piece. A task is a Protocol Buffers message (swarmkit, `api/objects.proto`).
-const TASK_DATABASE: &str = "swarm/worker/tasks.db";
-
-/// How every task begins: with field 1, an ID of 25 bytes.
+/// How every task begins: with field 1, an ID of 25 bytes. The database stores it in one piece.
 const TASK_START: [u8; 2] = [0x0a, 25];
 
 /// The number of the field `Task.service_annotations`.
 const SERVICE_ANNOTATIONS: u64 = 8;
-
-/// The wire types of the fields that precede it.
-const VARINT: u64 = 0;
-const LENGTH_DELIMITED: u64 = 2;
 
 /// The reason why a task must not start.
 #[derive(Debug, Error)]
@@ -108,18 +102,19 @@ impl MislabelledTasks {
 
 /// Returns the ID and the service of the task at the start of `bytes`, if there is one.
 fn parse_task(mut bytes: &[u8]) -> Option<(String, Service)> {
-    let (mut previous, id) = take_field(&mut bytes)?;
+    let id = Field::take(&mut bytes)?;
+    let mut previous = id.number;
 
     // The message's end is unknown, but its fields are in order.
     loop {
-        let (number, value) = take_field(&mut bytes)?;
-        if number == SERVICE_ANNOTATIONS {
-            return Some((text(id), parse_annotations(value)?));
+        let field = Field::take(&mut bytes)?;
+        if field.number == SERVICE_ANNOTATIONS {
+            return Some((id.text(), parse_annotations(field.bytes)?));
         }
-        if number <= previous {
+        if field.number <= previous {
             return None;
         }
-        previous = number;
+        previous = field.number;
     }
 }
 
@@ -127,46 +122,18 @@ fn parse_task(mut bytes: &[u8]) -> Option<(String, Service)> {
 fn parse_annotations(mut bytes: &[u8]) -> Option<Service> {
     let mut service = Service::default();
     while !bytes.is_empty() {
-        match take_field(&mut bytes)? {
-            (1, name) => service.name = text(name),
-            (2, mut label) => {
-                let (_, key) = take_field(&mut label)?;
-                let (_, value) = take_field(&mut label).unwrap_or_default();
-                service.labels.insert(text(key), text(value));
+        let mut field = Field::take(&mut bytes)?;
+        match field.number {
+            1 => service.name = field.text(),
+            2 => {
+                let key = Field::take(&mut field.bytes)?;
+                let value = Field::take(&mut field.bytes).unwrap_or_default();
+                service.labels.insert(key.text(), value.text());
             }
             _ => {}
         }
     }
     Some(service)
-}
-
-/// Takes a field from the start of `bytes`. Returns its number, and its value unless that is an
-/// integer.
-fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, &'a [u8])> {
-    let tag = take_varint(bytes)?;
-    let integer = take_varint(bytes)?;
-    let length = match tag & 7 {
-        VARINT => 0,
-        LENGTH_DELIMITED => usize::try_from(integer).ok()?,
-        _ => return None,
-    };
-    Some((tag >> 3, bytes.split_off(..length)?))
-}
-
-fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = *bytes.split_off_first()?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
 
 #[cfg(test)]

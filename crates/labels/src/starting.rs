@@ -6,26 +6,20 @@
 //! `daemon/container_operations.go`, `initializeNetworking`).
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tracing::debug;
-use weave_docker::abridge;
-use weave_docker::data_root::CONFIG;
+use weave_docker::container_config::{CONFIG, ContainerConfig};
 
 use super::endpoint_config;
 
 /// The file that Docker writes when it begins to start a container.
 pub(super) const HOSTNAME: &str = "hostname";
-
-/// How the configuration of a running container describes it, within its first [`HEAD_BYTES`].
-const RUNNING: &str = r#""State":{"Running":true,"Paused":false,"Restarting":false"#;
-const HEAD_BYTES: u64 = 128;
 
 /// A container as it was before its current start. It is not a swarm task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +61,7 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<StartingContainer>> {
             continue;
         }
 
-        match read(&config) {
+        match read(&directory) {
             Ok(container) => starting.extend(container),
             Err(error) => {
                 debug!(%error, ?config, "failed to read the configuration of a container")
@@ -87,33 +81,23 @@ pub(super) fn changed_at(path: &Path) -> Option<SystemTime> {
 
 /// Reads a container's configuration. Returns `None` if it is running, or if it is a swarm task,
 /// which is replaced instead of being started again.
-fn read(path: &Path) -> io::Result<Option<StartingContainer>> {
-    // A running container must not make every start read its labels, which come later in the file.
-    let mut head = Vec::new();
-    File::open(path)?.take(HEAD_BYTES).read_to_end(&mut head)?;
-    if String::from_utf8_lossy(&head).contains(RUNNING) {
+fn read(directory: &Path) -> io::Result<Option<StartingContainer>> {
+    let stored = ContainerConfig::read_unless_running(directory)?;
+    let Some(stored) = stored.filter(|stored| !stored.managed) else {
         return Ok(None);
-    }
+    };
 
-    let stored: Value = serde_json::from_str(&abridge::read_file(path)?)?;
-    let state = &stored["State"];
-    if stored["Managed"] == true || (state["Running"] == true && state["Restarting"] != true) {
-        return Ok(None);
-    }
-
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut networks = BTreeMap::new();
-    let endpoints = stored["NetworkSettings"]["Networks"].as_object();
-    for (name, endpoint) in endpoints.into_iter().flatten() {
-        let config = endpoint_config::of_stored(endpoint);
-        let network_id = text(&endpoint["NetworkID"]);
+    for (name, endpoint) in &stored.network_settings.networks {
+        let config = endpoint_config::of_stored(&endpoint.0);
+        let network_id = endpoint.network_id().to_owned();
         networks.insert(name.clone(), Connection { network_id, config });
     }
 
     Ok(Some(StartingContainer {
-        id: text(&stored["ID"]),
-        name: text(&stored["Name"]).trim_start_matches('/').to_owned(),
-        started_at: text(&state["StartedAt"]),
+        name: stored.name().to_owned(),
+        id: stored.id,
+        started_at: stored.state.started_at,
         networks,
     }))
 }
@@ -129,7 +113,7 @@ mod tests {
         fs::create_dir_all(&directory).unwrap();
         fs::write(directory.join(CONFIG), r#"{"ID":"c1"}"#).unwrap();
 
-        let hostname = File::create(directory.join("hostname")).unwrap();
+        let hostname = fs::File::create(directory.join("hostname")).unwrap();
         hostname.set_modified(UNIX_EPOCH).unwrap();
         assert_eq!(scan(root.path()).unwrap().len(), 1);
     }

@@ -4,6 +4,7 @@
 //! no request to the Engine. The API would not do anyway: it lists a task that failed to start just
 //! like one that is starting, although swarm may have given its address to another container.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::net::Ipv4Addr;
@@ -12,15 +13,10 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use weave_common::labels::ContainerLabels;
-use weave_docker::abridge;
-use weave_docker::data_root::CONFIG;
-use weave_docker::engine::{ContainerImage, Descriptor};
-use weave_docker::json::read_from_docker;
+use weave_docker::container_config::ContainerConfig;
+use weave_docker::engine::{ContainerImage, Timestamp};
 
 use super::fixed_ip::FIXED_IP;
-
-/// How Go prints the zero time.
-const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// A task whose container has been created, and has the label [`FIXED_IP`].
 #[derive(Debug, Clone)]
@@ -35,8 +31,8 @@ pub struct UnstartedTask {
     pub allocated: BTreeMap<String, Ipv4Addr>,
     /// Whether its start has failed, so that swarm has given it up.
     pub has_failed: bool,
-    /// When its container was created, in RFC 3339 format and UTC.
-    created: String,
+    /// When its container was created.
+    created: Timestamp,
 }
 
 impl UnstartedTask {
@@ -61,7 +57,7 @@ impl UnstartedTasks {
             let entry = entry?;
             let id = entry.file_name();
             if !irrelevant.contains(&id) {
-                match read_task(&entry.path().join(CONFIG)) {
+                match read_task(&entry.path()) {
                     Ok(Some(task)) => {
                         tasks.push(task);
                         continue;
@@ -69,6 +65,8 @@ impl UnstartedTasks {
                     Ok(None) => {}
                     // The container is being created or removed.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                    // Docker cannot load a damaged configuration either.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -76,84 +74,31 @@ impl UnstartedTasks {
         }
 
         *irrelevant = present;
-        tasks.sort_by(|a, b| b.created.cmp(&a.created));
+        tasks.sort_by_key(|task| Reverse(task.created));
         Ok(tasks)
     }
 }
 
-read_from_docker! {
-/// A container's configuration file (moby, `container/container.go`).
-struct Stored {
-    #[serde(rename = "ID")]
-    pub id: String,
-    pub name: String,
-    pub image: String,
-    pub image_manifest: Option<Descriptor>,
-    pub created: String,
-    /// Whether swarm has created the container. Anyone can imitate its labels.
-    pub managed: bool,
-    pub config: StoredConfig,
-    pub state: StoredState,
-    pub network_settings: StoredNetworks,
-}
-
-struct StoredConfig {
-    pub image: String,
-    pub labels: ContainerLabels,
-}
-
-struct StoredState {
-    pub started_at: String,
-    /// Why the last attempt to start the container failed.
-    pub error: String,
-}
-
-struct StoredNetworks {
-    pub networks: BTreeMap<String, StoredEndpoint>,
-}
-
-struct StoredEndpoint {
-    #[serde(rename = "NetworkID")]
-    pub network_id: String,
-    #[serde(rename = "IPAMConfig")]
-    pub ipam_config: StoredAddresses,
-}
-
-struct StoredAddresses {
-    #[serde(rename = "IPv4Address")]
-    pub ipv4_address: String,
-}
-}
-
 /// Reads a container's configuration. Returns `None` if it is no [`UnstartedTask`], which is final.
-fn read_task(path: &Path) -> io::Result<Option<UnstartedTask>> {
-    let text = abridge::read_file(path)?;
-    if !text.contains(FIXED_IP) {
+fn read_task(directory: &Path) -> io::Result<Option<UnstartedTask>> {
+    let Some(stored) = ContainerConfig::read_unless_running(directory)? else {
         return Ok(None);
-    }
-
-    let stored: Stored = serde_json::from_str(&text)?;
-    let labels = stored.config.labels;
-    if !stored.managed || stored.state.started_at != NEVER || !labels.has(FIXED_IP) {
+    };
+    if !stored.managed || stored.state.has_started() || !stored.config.labels.has(FIXED_IP) {
         return Ok(None);
     }
 
     let mut allocated = BTreeMap::new();
-    for endpoint in stored.network_settings.networks.into_values() {
-        if let Ok(address) = endpoint.ipam_config.ipv4_address.parse() {
-            allocated.insert(endpoint.network_id, address);
+    for endpoint in stored.network_settings.networks.values() {
+        if let Some(address) = endpoint.requested_ipv4() {
+            allocated.insert(endpoint.network_id().to_owned(), address);
         }
     }
 
     Ok(Some(UnstartedTask {
-        name: stored.name.trim_start_matches('/').to_owned(),
-        labels,
-        image: ContainerImage {
-            container: stored.id,
-            id: stored.image,
-            name: stored.config.image,
-            manifest: stored.image_manifest,
-        },
+        name: stored.name().to_owned(),
+        image: stored.source_image(),
+        labels: stored.config.labels,
         allocated,
         has_failed: is_fatal(&stored.state.error),
         created: stored.created,
@@ -172,15 +117,19 @@ fn is_fatal(error: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weave_docker::container_config::CONFIG;
 
     use super::*;
+
+    const NEVER: &str = "0001-01-01T00:00:00Z";
 
     #[test]
     fn only_labelled_tasks_that_have_never_run_are_found() {
         let root = tempfile::tempdir().unwrap();
         let write = |name: &str, managed: bool, label: &str, started: &str, error: &str| {
+            let created = format!("2026-01-01T00:00:00.{:03}Z", name.as_bytes()[0]);
             let config = json!({
-                "Name": format!("/{name}"), "Created": name, "Managed": managed,
+                "Name": format!("/{name}"), "Created": created, "Managed": managed,
                 "Config": {"Labels": {label: "10.90.0.53"}},
                 "State": {"StartedAt": started, "Error": error},
             });
@@ -199,6 +148,8 @@ mod tests {
         write("c", true, FIXED_IP, NEVER, "network n1 not found");
         write("standalone", false, FIXED_IP, NEVER, "");
         write("unlabelled", true, "other", NEVER, "");
+        write("damaged", true, FIXED_IP, NEVER, "");
+        fs::write(root.path().join("containers/damaged").join(CONFIG), "").unwrap();
         assert_eq!(scan(), ["c false", "b true", "a false"]);
 
         write("a", true, FIXED_IP, "2026-01-01T00:00:00Z", "");

@@ -22,6 +22,7 @@ use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::types::{EndpointId, NetworkId};
 use weave_docker::engine::{ContainerImage, Engine, EngineError, dockerd};
+use weave_docker::mirror::{Container, Containers};
 use weave_gateway::{LabelError, Request, has_gateway_label};
 use weave_policy::{EGRESS, ExtraHost, Identity, Workload};
 
@@ -152,6 +153,11 @@ impl Workloads {
         self.without_api(sandbox, &reason).await
     }
 
+    /// Returns Docker's files about the containers.
+    pub fn files(&self) -> &ContainerFiles {
+        &self.files
+    }
+
     /// Checks the labels of the service to which the container in `sandbox` belongs, if any.
     ///
     /// # Errors
@@ -226,18 +232,42 @@ impl Workloads {
         Ok(labels.with_image(described.or(migrated)))
     }
 
-    /// Returns the IDs and identities of the running containers of the services called `service`.
+    /// Returns the IDs and identities of the running containers of the services called `service`,
+    /// ordered by name. Docker is asked only if none of the `cached` containers belongs to one.
     ///
     /// # Errors
     /// Fails if Docker does not respond.
-    pub async fn of_service(&self, service: &str) -> Result<Vec<(String, Identity)>, EngineError> {
+    pub async fn of_service(
+        &self,
+        service: &str,
+        cached: &Containers,
+    ) -> Result<Vec<(String, Identity)>, EngineError> {
+        let members = self
+            .members(service, cached.running().cloned().collect())
+            .await?;
+        if !members.is_empty() {
+            return Ok(members);
+        }
+
+        // The service may have just started, or its containers may be waiting for their restart.
+        let listed = self.engine.containers().await?.into_iter();
+        let listed = listed.map(|container| Arc::new(Container::listed(container)));
+        self.members(service, listed.collect()).await
+    }
+
+    async fn members(
+        &self,
+        service: &str,
+        mut containers: Vec<Arc<Container>>,
+    ) -> Result<Vec<(String, Identity)>, EngineError> {
+        containers.sort_by(|one, other| one.name.cmp(&other.name));
+
         let mut members = Vec::new();
-        for container in self.engine.containers().await? {
-            let image = container.source_image();
-            let labels = self.resolve(&container.labels, &image).await?;
-            let identity = Identity::new(container.name(), &labels);
+        for container in containers {
+            let labels = self.resolve(&container.labels, &container.image).await?;
+            let identity = Identity::new(&container.name, &labels);
             if identity.is_of_service(service) {
-                members.push((container.id, identity));
+                members.push((container.id.clone(), identity));
             }
         }
         Ok(members)
@@ -456,6 +486,7 @@ impl Workloads {
 mod tests {
     use std::fs;
 
+    use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE};
     use weave_common::paths::Paths;
     use weave_docker::data_root::DataRoot;
     use weave_docker::mirror::Swarm;
@@ -483,6 +514,29 @@ mod tests {
         let path = dir.join("var/lib/docker").join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, contents).unwrap();
+    }
+
+    #[tokio::test]
+    async fn docker_is_asked_only_for_a_service_that_the_cache_lacks() {
+        let list = |name: &str| {
+            let labels = serde_json::json!({COMPOSE_PROJECT: "shop", COMPOSE_SERVICE: name});
+            format!(r#"[{{"Id":"{name}","Names":["/{name}-1"],"ImageID":"i1","Labels":{labels}}}]"#)
+        };
+        let responses = [
+            ("/containers/json", list("new")),
+            ("/images/i1/json", classic_image(&[])),
+        ];
+        let fake = FakeEngine::start(Some("1.41"), responses);
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(fake.engine(), dir.path());
+        let cached = Containers::of_list(&list("old"));
+
+        for (service, is_asked) in [("old", false), ("new", true)] {
+            let members = workloads.of_service(service, &cached).await.unwrap();
+            assert_eq!(members[0].0, service);
+            let is_list = |path: &String| path.ends_with("/containers/json");
+            assert_eq!(fake.requests().iter().any(is_list), is_asked);
+        }
     }
 
     #[tokio::test]

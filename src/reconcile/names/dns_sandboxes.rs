@@ -16,10 +16,8 @@ use weave_gateway::Egress;
 use weave_network::{Joined, JoinedEndpoints, Networks};
 use weave_sandbox::Outcomes;
 
-/// Docker's default network, on which it resolves no names.
+/// Docker's default network. It resolves no names there, nor on a swarm's ingress network.
 const DEFAULT_BRIDGE: &str = "bridge";
-
-const SUBJECT: &str = "dns interception";
 
 /// Keeps the interceptor and the warning up to date, until shutdown.
 ///
@@ -41,7 +39,7 @@ pub(super) async fn watch(
     let mut listed = docker.networks.clone();
     let mut outcomes = interceptor.outcomes();
     let mut state = State::default();
-
+    let source = warnings.source("");
     loop {
         // Copied one by one, so that no sender waits for another channel or for the file system.
         state.handle_joined(&joined.borrow_and_update());
@@ -59,8 +57,7 @@ pub(super) async fn watch(
         dns.set_subnets(subnets(&networks));
         interceptor.set_sandboxes(state.refresh());
         docker.request(state.queries());
-        let warning = state.warning(&failures, &dns);
-        warnings.note(SUBJECT, warning);
+        source.replace(state.warnings(&failures, &dns));
 
         let changed = tokio::select! {
             changed = joined.changed() => changed,
@@ -239,12 +236,7 @@ impl State {
             for (id, joined) in &endpoints.joined {
                 let network = self.network(joined.network.as_str());
                 let detail = container.and_then(|c| endpoint_detail(c, id.as_str()));
-                let of_scope = if joined.resolves_all_names() {
-                    &mut sandbox.networks
-                } else {
-                    &mut sandbox.swarm_networks
-                };
-                of_scope.push(SandboxNetwork {
+                sandbox.networks.push(SandboxNetwork {
                     endpoint: (*id).clone(),
                     segment: joined.segment.clone(),
                     name: network.map(|network| network.name.clone()),
@@ -260,7 +252,7 @@ impl State {
 
     /// Returns the queries for the aliases that the container list omits.
     fn queries(&self) -> BTreeSet<Query> {
-        if !self.joined.values().any(Joined::resolves_all_names) {
+        if !self.joined.values().any(|joined| joined.resolves_names) {
             return BTreeSet::new();
         }
         let listed = self.containers.running().filter(|c| c.detail.is_none());
@@ -268,17 +260,16 @@ impl State {
     }
 
     /// Returns the warning about the containers that cannot resolve names on other hosts.
-    fn warning(&self, outcomes: &Outcomes, dns: &Dns) -> Option<Warning> {
+    fn warnings(&self, outcomes: &Outcomes, dns: &Dns) -> Vec<Warning> {
         let mut details = self.containers.running().flat_map(|one| &one.detail);
         if outcomes.values().all(Result::is_ok)
             && !details.any(|detail| runtime::has_own_network_stack(&detail.runtime, detail.pid))
         {
-            return None;
+            return Vec::new();
         }
         let server = dns.listening().ok().map(|address| address.ip());
 
-        let mut names = Vec::new();
-        let mut cause = None;
+        let mut warnings = Vec::new();
         for endpoints in self.endpoints(|_| true) {
             let Some(container) = endpoints.container else {
                 continue;
@@ -286,7 +277,8 @@ impl State {
             let Some(detail) = &container.detail else {
                 continue;
             };
-            if !endpoints.joined.iter().any(|(_, j)| j.resolves_all_names()) {
+            // Docker has its own copy of the names on swarm networks.
+            if endpoints.joined.iter().all(|(_, j)| j.segment.is_swarm()) {
                 continue;
             }
             // A container that queries the server does not depend on the interception.
@@ -295,25 +287,22 @@ impl State {
             }
 
             let (_, first) = endpoints.joined[0];
-            if runtime::has_own_network_stack(&detail.runtime, detail.pid) {
-                let runtime = &detail.runtime;
-                cause = Some(format!("the runtime {runtime} has its own network stack"));
+            let cause = if runtime::has_own_network_stack(&detail.runtime, detail.pid) {
+                format!("the runtime {} has its own network stack", detail.runtime)
             } else if let Some(Err(error)) = outcomes.get(&first.sandbox) {
-                cause = Some(error.clone());
+                error.clone()
             } else {
                 continue;
-            }
-            names.push(container.name.as_str());
-        }
+            };
 
-        let message = format!(
-            "these containers cannot resolve names on other hosts: {}; {}",
-            names.join(" "),
-            cause?
-        );
-        let remedy = "start them with the flags that `weave dns-args` prints; under gVisor or \
-                      Kata, also mount an /etc/resolv.conf with that server";
-        Some(Warning::new(Code::DNS_NOT_INTERCEPTED, message, remedy).outage())
+            let name = &container.name;
+            let message = format!("container {name} cannot resolve names on other hosts: {cause}");
+            let remedy = "start it with the flags that `weave dns-args` prints; under gVisor or \
+                          Kata, also mount an /etc/resolv.conf with that server";
+            let warning = Warning::new(Code::DNS_NOT_INTERCEPTED, message, remedy);
+            warnings.push(warning.about(name).outage());
+        }
+        warnings
     }
 
     /// Groups the endpoints in the selected sandboxes by sandbox. No group is empty.
@@ -351,7 +340,8 @@ impl State {
     }
 
     /// Returns the key by which Docker would sort an endpoint if its network were a bridge (moby,
-    /// `libnetwork`, `Endpoint.Less`). The endpoints of `weave attach` come last.
+    /// `libnetwork`, `Endpoint.Less`). Swarm networks come first, and the endpoints of `weave attach`
+    /// last.
     fn search_order(
         &self,
         container: Option<&Container>,
@@ -361,12 +351,15 @@ impl State {
         let network = self.network(joined.network.as_str());
         let detail = container.and_then(|container| endpoint_detail(container, id.as_str()));
         let has_ipv6 = joined.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
+        let is_swarm = joined.segment.is_swarm();
 
         (
+            !is_swarm,
             network.is_none(),
             std::cmp::Reverse(detail.map_or(0, |detail| detail.gateway_priority)),
             network.is_some_and(|network| network.internal),
-            !has_ipv6,
+            // An overlay has no gateway of either family.
+            !has_ipv6 && !is_swarm,
             network.map(|network| network.name.clone()),
         )
     }
@@ -428,12 +421,12 @@ impl State {
             let is_ours = self
                 .joined
                 .get(endpoint)
-                .is_some_and(Joined::resolves_all_names);
+                .is_some_and(|joined| joined.resolves_names);
             if !is_ours
                 && !endpoint.is_empty()
                 && self
                     .network(network)
-                    .is_none_or(|one| one.name != DEFAULT_BRIDGE)
+                    .is_none_or(|one| one.name != DEFAULT_BRIDGE && !one.ingress)
             {
                 others.push((network, endpoint));
             }
@@ -544,14 +537,19 @@ mod tests {
         let dns = Dns::start(&config, Store::at(dir.path()), |_, _| ());
         let warning = |container: &Value, outcome| {
             let outcomes = [(PathBuf::from("app"), outcome)].into();
-            let warning = state(std::slice::from_ref(container)).warning(&outcomes, &dns);
+            let warning = state(std::slice::from_ref(container))
+                .warnings(&outcomes, &dns)
+                .pop();
             warning.map(|warning| warning.to_string())
         };
 
         let mut app = container("app", &["a"]);
         assert_eq!(warning(&app, Ok(())), None);
         let failed = warning(&app, Err("no tproxy".to_owned())).unwrap();
-        assert!(failed.contains("hosts: app; no tproxy; "), "{failed}");
+        assert!(
+            failed.contains("app cannot resolve names on other hosts: no tproxy; "),
+            "{failed}"
+        );
         assert!(failed.contains("`weave dns-args`"), "{failed}");
 
         app["HostConfig"]["Runtime"] = json!("runsc");

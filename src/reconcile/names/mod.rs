@@ -1,9 +1,11 @@
 //! Tasks that publish the containers' names, and that let containers resolve them.
 
+mod data_holders;
 mod dns_bridges;
 mod dns_gc;
 mod dns_names;
 mod dns_sandboxes;
+mod dns_tasks;
 
 use tokio::task::JoinSet;
 use weave_dns::Dns;
@@ -18,6 +20,13 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     };
     let has_server = daemon.settings.serves_names();
 
+    tasks.spawn(data_holders::watch(
+        daemon.locals.subscribe(),
+        daemon.networks.clone(),
+        daemon.files.clone(),
+        daemon.engine.clone(),
+        dns.clone(),
+    ));
     tasks.spawn(dns_gc::forget_containers(
         dns.clone(),
         daemon.engine.clone(),
@@ -27,6 +36,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         daemon.networks.clone(),
         daemon.attachments.endpoints(),
         daemon.gateways.outside_addresses(),
+        daemon.services.assigned_vips(),
         dns_names::Names::new(daemon.settings.dns_domain.clone(), has_server),
         dns.clone(),
     ));

@@ -6,7 +6,8 @@
 //! to Docker, including malformed ones.
 //!
 //! Whatever resolves without weaveDNS must resolve in the same way with it. Docker is therefore
-//! queried first if another of the container's networks may have the name.
+//! queried first if another of the container's networks may have the name, or if some host does not
+//! register the names of its [swarm tasks](crate::swarm).
 
 use std::iter;
 use std::net::IpAddr;
@@ -25,6 +26,7 @@ use super::{
     Lookup, MAX_UDP_SIZE, QueryKind, QueryOutcome, Scratch, Zone, keep_family, size_limit,
 };
 use crate::acl::Client;
+use crate::name::registered_name;
 use crate::sandbox::{Sandbox, SandboxNetwork};
 use crate::table::{Entry, tree_key};
 
@@ -180,25 +182,37 @@ impl Zone {
         // able to shadow a name on another network.
         let mut is_contested = sandbox.other_names.may_contain(&name);
         let mut addresses = self.search_qualified(&name, sandbox);
-        if addresses.is_empty() {
-            addresses = self.search_swarm(&name, sandbox);
-            is_contested |= !addresses.is_empty();
-        }
         if addresses.is_empty() && !sandbox.networks.is_empty() {
             addresses = self.search_unqualified(&name, sandbox);
             is_contested |= splits(&name).any(|(name, _)| sandbox.other_names.may_contain(name));
         }
+        let dispute = self.dispute(&name, sandbox);
         if addresses.is_empty() {
-            return Interception::Pass(kind);
+            if !dispute.exists() {
+                return Interception::Pass(kind);
+            }
+            addresses.clone_from(&dispute.owners);
+            is_contested = true;
         }
 
-        // If Docker has an address that we lack, it prefers another network, or knows of a local
-        // container that we have not seen yet.
-        if !self.knows_container_of(sandbox) || is_contested {
+        // If Docker has an address that we lack, it prefers another network, or knows of a container
+        // or a task that we have not seen.
+        let may_lack_some = !self.knows_container_of(sandbox)
+            || (sandbox.is_in_swarm() && !self.swarm.is_complete());
+        if may_lack_some || is_contested {
             let Some(from_docker) = intercepted.from_docker else {
                 return Interception::Probe;
             };
-            if from_docker.iter().any(|ip| !addresses.contains(ip)) {
+
+            // Docker is slower to give up the tasks of a silent node.
+            let is_outdated = |address: IpAddr| {
+                let segments = self.segments_with(address, Client::Sandbox(sandbox));
+                !may_lack_some && segments.iter().any(SegmentId::is_swarm)
+            };
+            let is_known = |ip: &IpAddr| {
+                addresses.contains(ip) || dispute.overrules(self, *ip, sandbox) || is_outdated(*ip)
+            };
+            if !from_docker.iter().all(is_known) {
                 return Interception::Pass(kind);
             }
         }
@@ -223,29 +237,29 @@ impl Zone {
             let networks = sandbox.networks.iter();
             let named = networks.filter(|network| network.is_called(network_name));
 
-            let addresses = self.search(name, named);
+            let mut addresses = self.search(name, named.clone());
+            for network in named.filter(|network| network.segment.is_swarm()) {
+                addresses.extend(self.confirming_addresses(name, &network.segment));
+            }
             if !addresses.is_empty() {
+                addresses.sort_unstable();
+                addresses.dedup();
                 return addresses;
             }
         }
         Vec::new()
     }
 
-    /// Returns the addresses of `name` if it is `CONTAINER.NETWORK` for a swarm network.
-    fn search_swarm(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
-        let mut addresses = Vec::new();
-        for (name, network_name) in splits(name) {
-            let mut networks = sandbox.swarm_networks.iter();
-            if let Some(network) = networks.find(|network| network.is_called(network_name))
-                && let Some(qualified) = self.qualify(name)
-            {
-                let key = tree_key(qualified.as_str());
-                let mut entries = self.table.named(&key, Some(&network.segment), |_| false);
-                entries.retain(|entry| is_of_container(entry, name));
-                addresses.extend(entries.iter().map(|entry| entry.address));
-            }
-        }
-        addresses
+    /// Returns all addresses of the containers called `name`, which confirm their reverse names. On a
+    /// swarm network, other lookups omit IPv6, and the tasks that are not healthy yet.
+    fn confirming_addresses(&self, name: &str, segment: &SegmentId) -> Vec<IpAddr> {
+        let Some(qualified) = registered_name(name, &self.domain) else {
+            return Vec::new();
+        };
+        let entries = self.table.select(&tree_key(qualified.as_str()), |entry| {
+            entry.segment == Some(segment.as_str()) && is_of_container(entry, name)
+        });
+        entries.iter().map(|entry| entry.address).collect()
     }
 
     /// Returns the addresses of `name` as a whole.
@@ -285,9 +299,17 @@ impl Zone {
 
     /// Returns the addresses that have `name` as a container name, an alias, a hostname or an ID.
     fn addresses_on(&self, name: &str, segment: Option<&SegmentId>) -> Vec<IpAddr> {
-        let Some(qualified) = self.qualify(name) else {
+        let Some(qualified) = registered_name(name, &self.domain) else {
             return Vec::new();
         };
+        if let Some(segment) = segment.filter(|segment| segment.is_swarm()) {
+            let key = tree_key(qualified.as_str());
+            let mut addresses = self.table.swarm_addresses(name, &key, segment);
+            addresses.sort_unstable();
+            addresses.dedup();
+            return addresses;
+        }
+
         let is_named = |entry: &Entry<'_>| is_of_container(entry, name);
         let entries = self
             .table
@@ -311,7 +333,7 @@ impl Zone {
     /// Servers confirm a client's name by resolving it. If a namesake or a link hides the
     /// container, its short ID therefore replaces its name.
     pub(crate) fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
-        for network in sandbox.all_networks() {
+        for network in &sandbox.networks {
             let Some(entry) = self.table.with_address(address, &network.segment) else {
                 continue;
             };
@@ -348,15 +370,6 @@ impl Zone {
         }
         let names = self.table.names_of(address, Client::Sandbox(sandbox))?;
         names.into_iter().next()
-    }
-
-    /// Returns the name in the domain under which `name` is registered.
-    fn qualify(&self, name: &str) -> Option<DnsName> {
-        let name: DnsName = name.parse().ok()?;
-        if name.is_within(&self.domain) {
-            return Some(name);
-        }
-        name.below(&self.domain)
     }
 
     /// Appends a response with `pointer`, or else with the addresses in `scratch`. Like Docker's
@@ -410,6 +423,10 @@ pub(super) fn text_of(name: &Name) -> Option<String> {
     }
     Some(labels.join("."))
 }
+
+#[cfg(test)]
+#[path = "swarm_tests.rs"]
+mod swarm_tests;
 
 #[cfg(test)]
 mod tests {
@@ -494,7 +511,7 @@ mod tests {
         zone
     }
 
-    fn sandbox(networks: &[&str]) -> Sandbox {
+    pub(super) fn sandbox(networks: &[&str]) -> Sandbox {
         let network = |name: &&str| SandboxNetwork {
             endpoint: "e1".parse().unwrap(),
             segment: SegmentId::of_name(name),
@@ -519,7 +536,12 @@ mod tests {
     }
 
     /// Returns the sorted answers to `NAME [TYPE]`, or what happens instead.
-    fn ask(zone: &Zone, sandbox: &Sandbox, question: &str, docker: Option<&[IpAddr]>) -> String {
+    pub(super) fn ask(
+        zone: &Zone,
+        sandbox: &Sandbox,
+        question: &str,
+        docker: Option<&[IpAddr]>,
+    ) -> String {
         let query = query(question);
         let intercepted = Intercepted {
             query: &Parsed::new(&query),
@@ -629,30 +651,6 @@ mod tests {
         sandbox.networks[0].name = None;
         sandbox.is_inspected = false;
         assert_eq!(reverse(&sandbox, "3.0.1.10"), "hold");
-    }
-
-    #[test]
-    fn only_reverse_names_resolve_on_a_swarm_network() {
-        let (zone, mut sandbox) = (complete_zone(), sandbox(&["web"]));
-        sandbox.swarm_networks = std::mem::take(&mut sandbox.networks);
-        assert_eq!(ask(&zone, &sandbox, "db.web", None), "probe");
-
-        for (question, expected) in [
-            ("3.0.1.10.in-addr.arpa PTR", "db.web."),
-            ("db.web AAAA", "fd00::3"),
-            ("shop-1.web", "10.1.0.1 10.1.0.2"),
-            ("shop.web", "pass"),
-            ("db", "pass"),
-            ("printer", "pass"),
-            ("printer.weave.local", "pass"),
-            ("1.2.0.192.in-addr.arpa PTR", "pass"),
-        ] {
-            assert_eq!(
-                ask(&zone, &sandbox, question, Some(&[])),
-                expected,
-                "{question}"
-            );
-        }
     }
 
     #[test]

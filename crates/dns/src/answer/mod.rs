@@ -3,6 +3,7 @@
 //! [`Zone::answer`] takes a parsed query and its source, and either writes a response or decides
 //! that the query must be forwarded, held or dropped.
 
+mod disputed;
 pub(super) mod external;
 pub(super) mod intercepted;
 mod reply;
@@ -27,6 +28,7 @@ use self::request::{ClientEdns, QueryError, Request};
 pub(super) use self::request::{MAX_QUERY_SIZE, Parsed};
 use super::acl::{Acl, Client, Origin, Source};
 use super::local::{Local, LocalContainer};
+use super::swarm::SwarmNames;
 use super::table::{Table, tree_key};
 
 /// Maximum UDP response size in bytes for clients without EDNS (RFC 1035, section 4.2.1).
@@ -129,6 +131,7 @@ pub(super) struct Zone {
     pub(super) table: Table,
     pub(super) acl: Acl,
     pub(super) local: Local,
+    pub(super) swarm: SwarmNames,
     pub(super) subnets: Subnets,
 }
 
@@ -141,6 +144,7 @@ impl Zone {
             table,
             acl: Acl::default(),
             local: Local::default(),
+            swarm: SwarmNames::default(),
             subnets: Subnets::new(),
         }
     }
@@ -218,11 +222,7 @@ impl Zone {
     pub(super) fn segments_with(&self, address: IpAddr, client: Client<'_>) -> Vec<SegmentId> {
         let mut segments = Vec::new();
         for (segment, subnets) in &self.subnets {
-            let is_member = match client {
-                Client::Sandbox(sandbox) => sandbox.all_networks().any(|n| n.segment == *segment),
-                _ => client.is_on(segment.as_str()),
-            };
-            if is_member && subnets.iter().any(|subnet| subnet.contains(&address)) {
+            if client.is_on(segment.as_str()) && subnets.iter().any(|net| net.contains(&address)) {
                 segments.push(segment.clone());
             }
         }

@@ -152,7 +152,7 @@ impl Interceptor {
 
         let (mut sandboxes, mut outcomes) = (self.sandboxes.subscribe(), self.outcomes());
         let has_endpoint = |all: &Sandboxes| {
-            let sandbox = all.get(path).filter(|sandbox| !sandbox.is_on_standby());
+            let sandbox = all.get(path);
             sandbox.is_some_and(|sandbox| endpoint.is_none_or(|id| sandbox.has_endpoint(id)))
         };
         let ready = async {
@@ -177,15 +177,15 @@ impl Installation for Interception {
 
     async fn maintain(&mut self, sandbox: &MountedSandbox) -> Result<(), RedirectError> {
         let namespace = sandbox.open().await.map_err(RedirectError::Namespace)?;
-        let standby = is_on_standby(&self.context.sandboxes.borrow(), sandbox.path());
-        let redirect = blocking(move || Redirect::install(namespace, standby)).await?;
+        let fallback = has_fallback(&self.context.sandboxes.borrow(), sandbox.path());
+        let redirect = blocking(move || Redirect::install(namespace, fallback)).await?;
         debug!("intercepting DNS queries");
         sandbox.report_working();
 
         let serve = Arc::clone(&self.context).serve(
             sandbox.path().to_owned(),
             redirect,
-            standby,
+            fallback,
             self.isolation.switch(),
         );
         self.isolation
@@ -207,13 +207,13 @@ impl Installation for Interception {
 }
 
 impl Context {
-    /// Serves the queries of the sandbox at `path`. `standby` is the mode in which its rules were
+    /// Serves the queries of the sandbox at `path`. `fallback` is the mode in which its rules were
     /// installed. Returns `Ok` if its table is gone.
     async fn serve(
         self: Arc<Self>,
         path: PathBuf,
         redirect: Redirect,
-        standby: bool,
+        fallback: bool,
         switch: Switch,
     ) -> Result<(), RedirectError> {
         let responder = Responder {
@@ -237,31 +237,32 @@ impl Context {
             // The container's firewall blocks our packets, but may accept Docker's. Releasing the
             // lease returns the queries to Docker.
             () = serve => Err(RedirectError::Firewall),
-            () = self.renew_lease(&path, &redirect, standby) => Ok(()),
+            () = self.renew_lease(&path, &redirect, fallback) => Ok(()),
         }
     }
 
-    /// Renews the lease, until the table is gone. The standby ends as soon as the sandbox needs more.
-    async fn renew_lease(&self, path: &Path, redirect: &Redirect, mut standby: bool) {
+    /// Renews the lease, until the table is gone. The fallback ends as soon as the sandbox needs
+    /// more than Docker can answer.
+    async fn renew_lease(&self, path: &Path, redirect: &Redirect, mut fallback: bool) {
         let mut sandboxes = self.sandboxes.clone();
         loop {
             let needs_more = async {
                 sandboxes
-                    .wait_for(|all| !is_on_standby(all, path))
+                    .wait_for(|all| !has_fallback(all, path))
                     .await
                     .is_ok()
             };
             tokio::select! {
                 () = tick::sleep(RENEWAL_INTERVAL) => {}
                 () = self.renewal.notified() => {}
-                true = needs_more, if standby => {}
+                true = needs_more, if fallback => {}
             }
-            standby = is_on_standby(&self.sandboxes.borrow(), path);
+            fallback = has_fallback(&self.sandboxes.borrow(), path);
 
             // Queries need the zone, so the lease must expire if its lock is stuck. The container's
             // rules can make the renewal slow, so that must not hold the lock.
             self.shared.read(|_| ());
-            if !redirect.renew(standby) {
+            if !redirect.renew(fallback) {
                 debug!("the lease was not renewed; restoring the rules for DNS");
                 return;
             }
@@ -269,8 +270,8 @@ impl Context {
     }
 }
 
-fn is_on_standby(sandboxes: &Sandboxes, path: &Path) -> bool {
-    sandboxes.get(path).is_none_or(Sandbox::is_on_standby)
+fn has_fallback(sandboxes: &Sandboxes, path: &Path) -> bool {
+    sandboxes.get(path).is_none_or(Sandbox::has_fallback)
 }
 
 #[cfg(test)]

@@ -16,9 +16,8 @@
 //!   names on other hosts and forward them upstream, so queries are dropped, and their clients
 //!   repeat them.
 //!
-//! A container that is only on swarm networks needs the daemon for little, and must not wait for it
-//! otherwise. Its rules are on *standby*: they divert only reverse lookups over UDP, and the
-//! datagrams that follow, with which a server confirms the name.
+//! Docker has its own copy of the names on swarm networks. In a container that is only on those, it is
+//! therefore the *fallback*, and answers as soon as the sockets are gone.
 //!
 //! The rules must let the daemon's own queries through to Docker. A container's firewall may well
 //! change their mark or their TTL, so they are recognised otherwise: they come from Docker's own
@@ -54,15 +53,8 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// so a longer lease would make them fail.
 const LEASE: Duration = Duration::from_secs(5);
 
-/// How long a renewal keeps the rules on standby, which must outlast the lease.
-const STANDBY_PERIOD: Duration = LEASE.saturating_mul(2);
-
-/// How long a reverse lookup suspends the standby: twice the time that resolvers wait for it.
-const CONFIRMATION_PERIOD: Duration = Duration::from_secs(10);
-
-/// The offsets of `arpa` in the UDP packet of a reverse lookup. The name begins at 20, and its labels
-/// take 8 to 16 bytes before `in-addr`, or 64 before `ip6`.
-const ARPA_OFFSETS: [u32; 10] = [37, 38, 39, 40, 41, 42, 43, 44, 45, 89];
+/// How long a renewal keeps Docker as the fallback, which must outlast the lease.
+const FALLBACK_PERIOD: Duration = LEASE.saturating_mul(2);
 
 /// The address of Docker's embedded DNS server (moby, `libnetwork`, `resolverIPSandbox`).
 const DOCKER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), DNS_PORT);
@@ -83,8 +75,7 @@ const PRIORITY_DIVERT: i32 = PRIORITY_MANGLE - 5;
 
 const TABLE: &str = "weave-dns";
 const LEASE_SET: &str = "lease";
-const STANDBY_SET: &str = "standby";
-const CONFIRMING_SET: &str = "confirming";
+const FALLBACK_SET: &str = "fallback";
 
 /// Why the queries in a sandbox cannot be diverted.
 #[derive(Debug, Error)]
@@ -129,14 +120,14 @@ struct ListenerPorts {
 impl Redirect {
     /// Opens the sockets in `namespace` and installs the rules. This blocks, and must be called
     /// within the runtime that is to use the sockets.
-    pub(super) fn install(namespace: NetNs, is_on_standby: bool) -> Result<Self, RedirectError> {
+    pub(super) fn install(namespace: NetNs, has_fallback: bool) -> Result<Self, RedirectError> {
         let runtime = tokio::runtime::Handle::current();
         let install = || {
             let _guard = runtime.enter();
             let mut redirect = Self::open(namespace.clone()).map_err(RedirectError::Sockets)?;
             redirect.is_inherited = table().exists().unwrap_or(false);
 
-            match table().replace(&contents(redirect.ports, is_on_standby)) {
+            match table().replace(&contents(redirect.ports, has_fallback)) {
                 Ok(()) => Ok(redirect),
                 Err(error) if error.is_unsupported() => Err(RedirectError::Unsupported(error)),
                 Err(error) => Err(RedirectError::Rules(error)),
@@ -155,8 +146,8 @@ impl Redirect {
 
     /// Renews the lease. Returns `false` if the packet has not met our rule, as when the container
     /// has removed or replaced the table.
-    pub(super) fn renew(&self, is_on_standby: bool) -> bool {
-        self.signal(RENEWAL_PROTOCOL, is_on_standby)
+    pub(super) fn renew(&self, has_fallback: bool) -> bool {
+        self.signal(RENEWAL_PROTOCOL, has_fallback)
     }
 
     /// Returns whether the table existed before, as it does after a restart of the daemon.
@@ -219,9 +210,9 @@ impl Redirect {
     }
 
     /// Sends a packet about the lease, and returns whether it has met our rule.
-    fn signal(&self, protocol: u8, is_on_standby: bool) -> bool {
+    fn signal(&self, protocol: u8, has_fallback: bool) -> bool {
         let mut payload = self.ports.to_bytes();
-        payload.push(is_on_standby.into());
+        payload.push(has_fallback.into());
 
         // The rule drops the packet, which the kernel reports as `EPERM`.
         let address = *DOCKER.ip();
@@ -286,21 +277,20 @@ fn table() -> Table {
     Table::new(TABLE, &[Family::Ipv4])
 }
 
-fn contents(ports: ListenerPorts, is_on_standby: bool) -> Batch {
+fn contents(ports: ListenerPorts, has_fallback: bool) -> Batch {
     let key = [Field::IPV4_DESTINATION];
     let to_docker = Rule::new().equals(&Field::IPV4_DESTINATION, DOCKER.ip().octets());
 
     let mut batch = table().batch();
     batch.add_table();
     batch.add_lease_set(LEASE_SET, KeyType::Ipv4, LEASE);
-    batch.add_lease_set(STANDBY_SET, KeyType::Ipv4, STANDBY_PERIOD);
-    batch.add_lease_set(CONFIRMING_SET, KeyType::Ipv4, CONFIRMATION_PERIOD);
+    batch.add_lease_set(FALLBACK_SET, KeyType::Ipv4, FALLBACK_PERIOD);
 
     // No query may get to Docker between the replacement of a table and the first renewal.
     let docker = [Element::address((*DOCKER.ip()).into())];
     batch.add_elements(LEASE_SET, &docker);
-    if is_on_standby {
-        batch.add_elements(STANDBY_SET, &docker);
+    if has_fallback {
+        batch.add_elements(FALLBACK_SET, &docker);
     }
 
     let payload = Field::network(IP_HEADER_LEN as u32, KeyType::Integer(4));
@@ -309,15 +299,15 @@ fn contents(ports: ListenerPorts, is_on_standby: bool) -> Batch {
         rule.equals(&payload, ports.to_bytes())
     };
     let flag = Field::network(IP_HEADER_LEN as u32 + 4, KeyType::Integer(1));
-    let standby = |is_on: bool| signal(RENEWAL_PROTOCOL).equals(&flag, [u8::from(is_on)]);
+    let fallback = |is_on: bool| signal(RENEWAL_PROTOCOL).equals(&flag, [u8::from(is_on)]);
     let renewal = signal(RENEWAL_PROTOCOL).update(&key, LEASE_SET, LEASE);
     let release = signal(RELEASE_PROTOCOL).delete(&key, LEASE_SET);
     batch.add_base_chain("renew", ChainKind::Filter, Hook::Output, PRIORITY_RENEW);
     batch.add_rule(
         "renew",
-        &standby(true).update(&key, STANDBY_SET, STANDBY_PERIOD),
+        &fallback(true).update(&key, FALLBACK_SET, FALLBACK_PERIOD),
     );
-    batch.add_rule("renew", &standby(false).delete(&key, STANDBY_SET));
+    batch.add_rule("renew", &fallback(false).delete(&key, FALLBACK_SET));
     batch.add_rule("renew", &renewal.then(Verdict::Drop));
     batch.add_rule("renew", &release.then(Verdict::Drop));
 
@@ -336,12 +326,6 @@ fn contents(ports: ListenerPorts, is_on_standby: bool) -> Batch {
 
     let (kind, hook) = (ChainKind::Filter, Hook::Prerouting);
     batch.add_base_chain("divert", kind, hook, PRIORITY_DIVERT);
-    add_standby_chain(&mut batch);
-    batch.add_rule(
-        "divert",
-        &udp.clone().in_set(&key, STANDBY_SET).jump("standby"),
-    );
-    batch.add_rule("divert", &tcp.clone().in_set(&key, STANDBY_SET).accept());
     for (rule, port) in [(&udp, ports.udp), (&tcp, ports.tcp)] {
         let socket = SocketAddrV4::new(*DOCKER.ip(), port);
         batch.add_rule("divert", &rule.clone().tproxy(socket).accept());
@@ -349,27 +333,10 @@ fn contents(ports: ListenerPorts, is_on_standby: bool) -> Batch {
 
     // These rules are reached if the sockets are gone. A connection that Docker has accepted
     // reaches them too, and must go on.
+    batch.add_rule("divert", &Rule::new().in_set(&key, FALLBACK_SET).accept());
     let syn = Rule::new().tcp_flags(SYN | ACK, SYN);
     for rule in [udp, query(syn)] {
         batch.add_rule("divert", &rule.then(Verdict::Drop));
     }
     batch
-}
-
-/// Adds the chain `standby`, which returns only for a reverse lookup and the datagrams that follow.
-fn add_standby_chain(batch: &mut Batch) {
-    let key = [Field::IPV4_DESTINATION];
-
-    batch.add_chain("standby");
-    for offset in ARPA_OFFSETS {
-        let reverse = Rule::new().equals(&Field::transport(offset, KeyType::Integer(4)), *b"arpa");
-        batch.add_rule(
-            "standby",
-            &reverse.update(&key, CONFIRMING_SET, CONFIRMATION_PERIOD),
-        );
-    }
-    batch.add_rule(
-        "standby",
-        &Rule::new().not_in_set(&key, CONFIRMING_SET).accept(),
-    );
 }

@@ -81,7 +81,7 @@ impl Responder<'_> {
         }
     }
 
-    /// Waits until `condition` holds for the sandbox, or it has no local-scope network.
+    /// Waits until `condition` holds for the sandbox, or it has no network.
     pub(super) async fn wait_until(self, condition: fn(&Zone, &Sandbox) -> bool) {
         self.wait_for(|zone, sandbox| sandbox.networks.is_empty() || condition(zone, sandbox))
             .await;
@@ -300,8 +300,7 @@ impl Responder<'_> {
         decision
     }
 
-    /// Waits until `address` has a name. It counts as nameless if Docker has one for it, as for a
-    /// virtual IP.
+    /// Waits until `address` has a name. It counts as nameless if Docker has one for it.
     async fn hold(self, query: &[u8], address: IpAddr) -> Held {
         let segments = self
             .read(|zone, sandbox| zone.segments_with(address, Client::Sandbox(sandbox)))

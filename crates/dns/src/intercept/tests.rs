@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::thread;
 
@@ -233,31 +233,25 @@ fn known_names_are_answered_and_the_others_reach_docker() {
 
 #[test]
 #[ignore = "needs root"]
-fn on_standby_only_a_reverse_lookup_starts_the_diversion() {
-    Fixture::run_idle(|fixture| {
-        let sandboxes = [(fixture.path.clone(), Sandbox::default())];
-        fixture.interceptor.set_sandboxes(&sandboxes.into());
-        eventually(|| fixture.dns.status().intercepted == 1);
+fn only_the_fallback_lets_docker_answer_as_soon_as_the_sockets_are_gone() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _guard = runtime.enter();
+    let namespace = NetNs::anonymous().unwrap();
+    namespace.run(start_docker).unwrap();
+    drop(Redirect::install(namespace.clone(), true).unwrap());
 
-        let diverted = || BTreeMap::from(fixture.dns.status().counters.total())["forwarded"];
-        eventually(|| over_udp(&client(), "db") == DOCKERS);
-        eventually(|| over_tcp("db") == DOCKERS);
-        assert_eq!(diverted(), 0);
+    namespace
+        .run(|| {
+            // A killed daemon does not release its lease.
+            nft(&["add element ip weave-dns lease { 127.0.0.11 timeout 1h }
+                   flush set ip weave-dns fallback"]);
+            assert_ne!(over_udp(&client(), "db"), DOCKERS);
 
-        for address in ["1.1.1.1", "100.100.100.100", "fd00::1"] {
-            nft(&["flush set ip weave-dns confirming"]);
-            let reverse = Name::from(address.parse::<IpAddr>().unwrap()).to_ascii();
-            eventually(|| {
-                let before = diverted();
-                over_udp(&client(), &reverse);
-                over_udp(&client(), "db");
-                diverted() >= before + 2
-            });
-        }
-
-        fixture.intercept(OtherNames::Within(Vec::new()));
-        eventually(|| over_tcp("db") == OURS);
-    });
+            nft(&["add element ip weave-dns fallback { 127.0.0.11 timeout 1h }"]);
+            eventually(|| over_udp(&client(), "db") == DOCKERS);
+            eventually(|| over_tcp("db") == DOCKERS);
+        })
+        .unwrap();
 }
 
 #[test]

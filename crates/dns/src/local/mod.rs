@@ -10,6 +10,7 @@ use weave_common::lookup::{self, short_id};
 use weave_common::types::{DnsName, SegmentId};
 use weave_mesh::Records;
 
+use super::claims::record::Subject;
 use super::record::{Binding, Registration};
 use super::{DnsError, NameRequest, qualify};
 
@@ -47,6 +48,19 @@ pub(super) struct AddedName {
     container: Option<String>,
     /// The name's addresses. If empty, all the container's addresses on our networks are used.
     addresses: BTreeSet<IpAddr>,
+}
+
+/// How this host serves one name of one container.
+#[derive(Debug, Default)]
+pub(super) struct Served {
+    /// The container's name.
+    pub(super) container: String,
+    /// Whether it is the container's name, hostname or alias.
+    pub(super) is_own: bool,
+    /// Whether it was added with `weave dns-add`.
+    pub(super) is_added: bool,
+    /// Its addresses, if they are on no segment.
+    pub(super) addresses: BTreeSet<IpAddr>,
 }
 
 /// The local containers and added names.
@@ -103,6 +117,68 @@ impl Local {
         own.chain(added).collect()
     }
 
+    /// Returns the names that belong to no container, and those of the running containers whose
+    /// short ID `is_wanted`.
+    pub(super) fn served(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<Subject, Served> {
+        let mut all = BTreeMap::<_, Served>::new();
+        let mut add = |holder: &str, container: &str, binding: &Binding, is_added: bool| {
+            for name in &binding.names {
+                let subject = Subject {
+                    holder: holder.to_owned(),
+                    segment: binding.segment.clone(),
+                    name: name.clone(),
+                };
+                let served = all.entry(subject).or_default();
+                container.clone_into(&mut served.container);
+                served.is_own |= !is_added;
+                served.is_added |= is_added;
+                if binding.segment.is_none() {
+                    served.addresses.extend(&binding.addresses);
+                }
+            }
+        };
+
+        for (id, container) in &self.containers {
+            if is_wanted(short_id(id)) {
+                for binding in &container.bindings {
+                    add(short_id(id), &container.name, binding, false);
+                }
+            }
+        }
+        for entry in &self.added {
+            let holder = short_id(entry.container.as_deref().unwrap_or_default());
+            if (holder.is_empty() || is_wanted(holder))
+                && let Some((_, registration)) = self.registration(entry)
+            {
+                let container = registration.container.unwrap_or_default();
+                for binding in &registration.bindings {
+                    add(holder, &container, binding, true);
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns the ID of the container in a request, which is empty if there is none.
+    pub(super) fn id_in(&self, request: &NameRequest) -> Result<String, DnsError> {
+        let found = self.find(request.container.as_deref())?;
+        Ok(found.map(|(id, _)| id.to_owned()).unwrap_or_default())
+    }
+
+    /// Returns the [ID](Self::id_in) in a request, and the name that it adds.
+    pub(super) fn target(
+        &self,
+        domain: &DnsName,
+        request: &NameRequest,
+    ) -> Result<(String, DnsName), DnsError> {
+        let name = match (&request.name, self.find(request.container.as_deref())?) {
+            (Some(name), _) => qualify(domain, name)?,
+            (None, Some((_, container))) => default_name(domain, container)?,
+            (None, None) => return Err(DnsError::Incomplete),
+        };
+        Ok((self.id_in(request)?, name))
+    }
+
     /// Returns the IDs of containers that have added names but are not running.
     pub(super) fn absent_containers(&self) -> BTreeSet<String> {
         self.added
@@ -130,11 +206,7 @@ impl Local {
     ) -> Result<Vec<AddedName>, DnsError> {
         let (id, container) = self.find(request.container.as_deref())?.unzip();
 
-        let name = match (&request.name, container) {
-            (Some(name), _) => qualify(domain, name)?,
-            (None, Some(container)) => default_name(domain, container)?,
-            (None, None) => return Err(DnsError::Incomplete),
-        };
+        let (_, name) = self.target(domain, &request)?;
         if name.as_str().len() > MAX_ADDED_NAME_LEN {
             return Err(DnsError::NameTooLong(name));
         }

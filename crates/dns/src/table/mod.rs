@@ -4,18 +4,25 @@
 //! lookups.
 //!
 //! A name resolves to those of its containers with the best [`Availability`]. The entries of a failed
-//! peer are kept, but do not resolve.
+//! peer are kept, but do not resolve, and nor do those that have [lost their name](crate::claims).
 
+mod lookups;
+mod losers;
 mod records;
+mod swarm;
 
 use std::net::IpAddr;
+use std::time::Instant;
 
 use weave_common::types::{DnsName, PeerId, SegmentId};
 use weave_mesh::{Availability, Kind, MeshEvent, Presence, Records};
 
+use self::lookups::Lookups;
+use self::losers::Losers;
 pub(super) use self::records::Entry;
 use self::records::Names;
 use super::acl::Client;
+use super::claims::record::Defeat;
 
 /// The names registered by all peers.
 #[derive(Debug)]
@@ -26,6 +33,8 @@ pub(super) struct Table {
     /// Whether the mesh has delivered the records that it has cached.
     is_current: bool,
     records: Names,
+    losers: Losers,
+    pub(super) lookups: Lookups,
 }
 
 impl Table {
@@ -36,12 +45,24 @@ impl Table {
             complete: false,
             is_current: false,
             records: Names::new(domain.labels().count()),
+            losers: Losers::default(),
+            lookups: Lookups::default(),
         }
     }
 
     /// Replaces the records of this host.
     pub(super) fn set_local(&mut self, records: Records) {
         self.records.set(self.own, records, Presence::Reachable);
+    }
+
+    /// Replaces the claims that have lost.
+    pub(super) fn set_defeats<'a>(&mut self, defeats: impl Iterator<Item = &'a Defeat>) {
+        self.losers = Losers::new(defeats.map(|one| (tree_key(one.subject.name.as_str()), one)));
+    }
+
+    /// Returns the containers that have lost a name.
+    pub(super) fn losers(&self) -> &Losers {
+        &self.losers
     }
 
     /// Notes that the local containers have been registered.
@@ -73,7 +94,7 @@ impl Table {
         addresses: &mut Vec<(IpAddr, bool)>,
     ) -> bool {
         addresses.clear();
-        for entry in resolving(self.records.named(key), |entry| is_visible(entry, client)) {
+        for entry in resolving(self.entitled(key), |entry| is_visible(entry, client)) {
             addresses.push((entry.address, self.is_local(&entry)));
         }
 
@@ -110,15 +131,22 @@ impl Table {
         segment: Option<&SegmentId>,
         is_own_name: impl Fn(&Entry<'_>) -> bool,
     ) -> Vec<Entry<'_>> {
-        let mut entries = self.records.named(key);
+        let mut entries = self.entitled(key);
         entries.retain(|entry| entry.segment == segment.map(SegmentId::as_str));
 
         let is_taken = entries
             .iter()
             .any(|entry| self.is_local(entry) && is_own_name(entry));
-        resolving(entries, |entry| {
+        let entries = resolving(entries, |entry| {
             !is_taken || self.is_local(entry) || !is_own_name(entry)
-        })
+        });
+
+        if let Some(segment) = segment
+            && entries.iter().any(|entry| entry.id != entries[0].id)
+        {
+            self.lookups.note(key, segment, Instant::now());
+        }
+        entries
     }
 
     /// Returns the entries that resolve for a [`tree_key`], among those that are relevant.
@@ -127,7 +155,7 @@ impl Table {
         key: &str,
         is_relevant: impl Fn(&Entry<'_>) -> bool,
     ) -> Vec<Entry<'_>> {
-        resolving(self.records.named(key), is_relevant)
+        resolving(self.entitled(key), is_relevant)
     }
 
     /// Returns an entry that resolves for an address on `segment`.
@@ -194,6 +222,13 @@ impl Table {
             }
         }
         (total, unreachable)
+    }
+
+    /// Returns the entries for a [`tree_key`], without those that have lost it.
+    fn entitled(&self, key: &str) -> Vec<Entry<'_>> {
+        let mut entries = self.records.named(key);
+        entries.retain(|one| !self.losers.contains(key, one.segment, one.owner, one.id));
+        entries
     }
 
     /// Returns whether the client can see a name below `key` (RFC 8020). Not valid for the zone

@@ -11,16 +11,19 @@ use weave_attach::{Attached, AttachedEndpoints};
 use weave_common::changes::copy_changes;
 use weave_common::lookup::short_id;
 use weave_common::types::{DnsName, SegmentId};
-use weave_dns::{Binding, Dns, LocalChanges, LocalContainer, SEARCH_FIRST};
+use weave_dns::{Binding, Dns, LocalChanges, LocalContainer, SEARCH_FIRST, registered_name};
 use weave_docker::engine::EndpointSettings;
 use weave_docker::mirror::{
     Container, ContainerChanges, Containers, Detail, Gwbridge, Mirror, Query,
 };
 use weave_gateway::OutsideAddresses;
 use weave_network::{Joined, JoinedEndpoints, Networks};
+use weave_services::AssignedVips;
 
-/// How long the first update waits for the containers' aliases. Until that update, other hosts keep
-/// the names from the daemon's previous run, and Docker is asked about local ones.
+use super::dns_tasks;
+
+/// How long the first update waits for the containers' aliases and swarm's tasks. Until that update,
+/// other hosts keep the names from the daemon's previous run, and Docker is asked about local ones.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Publishes the names of local containers and of the host to weaveDNS, until shutdown.
@@ -32,6 +35,7 @@ pub(super) async fn watch(
     networks: Networks,
     mut attached: watch::Receiver<AttachedEndpoints>,
     mut outside: watch::Receiver<OutsideAddresses>,
+    mut vips: watch::Receiver<AssignedVips>,
     mut names: Names,
     dns: Dns,
 ) {
@@ -66,8 +70,12 @@ pub(super) async fn watch(
         }
         names.handle_containers(changes);
 
-        is_publishing = is_publishing || Instant::now() >= deadline || names.has_all_details();
+        is_publishing = is_publishing
+            || Instant::now() >= deadline
+            || (names.has_all_details() && known.knows_tasks());
         if is_publishing {
+            let tasks = dns_tasks::tasks(&known, &names.joined, &vips.borrow_and_update());
+            dns.set_tasks(tasks);
             dns.update_containers(names.poll_changes());
         }
         docker.request(names.poll_queries());
@@ -80,6 +88,7 @@ pub(super) async fn watch(
                 changed
             }
             changed = joined.changed() => changed,
+            changed = vips.changed() => changed,
             changed = attached.changed() => {
                 names.handle_attached(&attached.borrow_and_update());
                 changed
@@ -292,6 +301,13 @@ impl Names {
 
             let mut names = self.aliases(id, container, &attachment.endpoint_id);
             names.extend_from_slice(&own_names);
+            // In a swarm, Docker shares even a hostname that looks like a public name.
+            if segment.is_swarm()
+                && let Some(detail) = &container.detail
+                && is_external(&detail.hostname, &self.domain)
+            {
+                names.extend(registered_name(&detail.hostname, &self.domain));
+            }
             bind(&mut local, segment, attachment.addresses(), names);
         }
 
@@ -334,7 +350,7 @@ impl Names {
 
     /// Returns the names that a container has on all networks: its name and its hostname.
     fn own_names(&self, id: &str, container: &Container) -> Vec<DnsName> {
-        let mut names = Vec::from_iter(qualify(&container.name, &self.domain));
+        let mut names = Vec::from_iter(registered_name(&container.name, &self.domain));
         let Some(detail) = &container.detail else {
             return names;
         };
@@ -342,7 +358,7 @@ impl Names {
         // Docker resolves the hostname without its domain. The default is the short ID, which is
         // the key of the record anyway.
         if detail.hostname != short_id(id) && !is_external(&detail.hostname, &self.domain) {
-            names.extend(qualify(&detail.hostname, &self.domain));
+            names.extend(registered_name(&detail.hostname, &self.domain));
         }
         names.extend(hostname_in(detail, &self.domain));
         names
@@ -366,7 +382,7 @@ impl Names {
             .aliases
             .iter()
             .filter(|alias| !(has_implicit && is_implicit(alias)))
-            .filter_map(|alias| qualify(alias, &self.domain))
+            .filter_map(|alias| registered_name(alias, &self.domain))
             .collect()
     }
 
@@ -411,18 +427,6 @@ fn bind(
         addresses,
         names,
     });
-}
-
-/// Qualifies a container name with `domain`, unless it already ends in it.
-fn qualify(name: &str, domain: &DnsName) -> Option<DnsName> {
-    let name: DnsName = name.parse().ok()?;
-    if !name.is_within(domain) {
-        return name.below(domain);
-    }
-    if name == *domain {
-        return None;
-    }
-    Some(name)
 }
 
 #[cfg(test)]
