@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use stopwatch::Stopwatch;
 use weave_common::forwarding::{Forwarding, Via};
-use weave_common::types::{PeerId, SegmentId, Vni};
+use weave_common::types::{Mac, PeerId, SegmentId, Vni};
 use weave_linux::netns::NetNs;
 use weave_linux::tap::{Tap, VNET_HEADER, VnetHeader};
 use weave_tunnel::{
@@ -149,7 +149,7 @@ impl Lab {
                     self.ns(kind, at)
                 ));
             }
-            // Stop bridges and TAPs from sending IPv6 traffic of their own to the containers.
+            // Stop bridges and taps from sending IPv6 traffic of their own to the containers.
             sh(&format!(
                 "ip netns exec {} sysctl -qw net.ipv6.conf.default.disable_ipv6=1",
                 self.ns("w", at)
@@ -218,7 +218,7 @@ impl Lab {
 
     fn open_tap(&self, at: u8) -> Tap {
         let namespace = self.namespace("w", at);
-        open_when_free(|| Tap::open("tap0", &namespace))
+        Tap::open("tap0", &namespace).unwrap()
     }
 
     /// Starts or restarts a host's tunnel.
@@ -251,7 +251,13 @@ impl Lab {
         let vni = Vni::try_from(5).unwrap();
         let tap = Arc::new(self.open_tap(at));
         let id = SegmentId::of_name("lab");
-        tunnel.set_segment(id, vni, tap, self.flood_all(at));
+        tunnel.set_segment(
+            id,
+            vni,
+            tap,
+            self.flood_all(at),
+            Arc::new([Mac::new([2, 0x77, 0x0a, 0, 0, at + 1])].into()),
+        );
         self.mesh
             .tunnels
             .lock()
@@ -567,7 +573,7 @@ fn every_kind_of_frame_gets_through() {
     assert_eq!(drops(), before);
 }
 
-/// An extra TAP on each bridge stands in for a container that sends hand-crafted frames.
+/// An extra tap on each bridge stands in for a container that sends hand-crafted frames.
 #[test]
 #[ignore = "needs root"]
 fn vlan_tagged_and_non_ip_frames_arrive_unchanged() {

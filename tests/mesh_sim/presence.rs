@@ -1,7 +1,7 @@
 //! The presence of a host's records, through failures and restarts.
 
-use weave_mesh::FAILURE_TIMEOUT;
 use weave_mesh::gossip::records::PeerInfo;
+use weave_mesh::{FAILURE_TIMEOUT, PathCondition};
 
 use super::*;
 
@@ -255,18 +255,30 @@ fn an_unreachable_host_is_missing_and_then_failed_even_if_the_others_restart() {
 }
 
 #[test]
-fn a_host_whose_containers_were_silent_first_fails_at_once() {
-    let mut scenario = Scenario::new(0);
-    let subject = scenario.sim.nodes[scenario.subject].id;
-    for node in &mut scenario.sim.nodes {
-        node.state.handle_silent([subject].into());
-    }
+fn a_host_that_has_long_been_blocked_fails_at_once() {
+    for (blocked_for, has_failed) in [(ms(1000), false), (ms(15_000), true)] {
+        let mut scenario = Scenario::new(0);
+        let subject = scenario.sim.nodes[scenario.subject].id;
+        let since = scenario.sim.now;
+        for node in &mut scenario.sim.nodes {
+            node.state
+                .handle_path(subject, PathCondition::Blocked { since });
+        }
 
-    scenario.run(ms(1000), |_, _, _| {});
-    assert_eq!(scenario.presences(), [Presence::Reachable].into());
-    scenario.stop(true);
-    scenario.run(NOTICED_AFTER, |_, _, _| {});
-    assert_eq!(scenario.presences(), [Presence::Failed].into());
+        scenario.run(blocked_for, |_, _, _| {});
+        assert_eq!(
+            scenario.presences(),
+            [Presence::Reachable, Presence::Blocked].into()
+        );
+        scenario.stop(true);
+        scenario.run(NOTICED_AFTER, |_, _, _| {});
+        let expected = if has_failed {
+            [Presence::Failed].into()
+        } else {
+            [Presence::Missing, Presence::Overdue].into()
+        };
+        assert_eq!(scenario.presences(), expected);
+    }
 }
 
 #[test]

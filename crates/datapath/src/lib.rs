@@ -179,9 +179,9 @@ pub fn bridge_name(tag: u32) -> String {
     format!("br-{tag:08x}")
 }
 
-/// Returns the name of the TAP device for the segment with this tag.
+/// Returns the name of the tunnel's bridge port for the segment with this tag.
 pub fn tap_name(tag: u32) -> String {
-    format!("vt-{tag:08x}")
+    format!("vu-{tag:08x}")
 }
 
 /// Returns the name of an endpoint's bridge port. It fits the kernel's limit of 15 bytes

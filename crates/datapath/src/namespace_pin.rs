@@ -19,10 +19,10 @@ pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnin
         return;
     }
 
-    let subject = "namespace of the devices";
+    let source = warnings.source("namespace of the devices");
     loop {
         match datapath.pin_namespace().await {
-            Ok(false) => warnings.clear(subject),
+            Ok(false) => source.clear(),
             Ok(true) => tracing::warn!(
                 "restored the network namespace `weave`, which another program had deleted"
             ),
@@ -33,7 +33,7 @@ pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnin
                     "failed to pin the network namespace, so containers will lose their networks \
                      when the daemon exits: {error}"
                 );
-                warnings.set(subject, Warning::new(Code::DEVICE_FAILED, message, remedy));
+                source.set(Warning::new(Code::DEVICE_FAILED, message, remedy));
             }
         }
 

@@ -25,6 +25,7 @@ use super::addresses::{Choices, Host};
 use super::config::MeshConfig;
 use super::events::Subscriber;
 use super::password::{PasswordKey, PasswordKeys, SetPasswordError};
+use super::peers::PathCondition;
 use super::router::SendError;
 use super::shell::Shell;
 use super::state::RotateError;
@@ -144,22 +145,9 @@ impl Mesh {
         }
     }
 
-    /// Sets the peers whose containers do not respond to this host. If such a peer becomes
-    /// unreachable, it has [failed](super::Presence::Failed) at once.
-    pub fn set_silent(&self, peers: BTreeSet<PeerId>) {
-        self.lock().state.handle_silent(peers);
-    }
-
-    /// Sets the peers that container traffic does not seem to reach. Their replicas become
-    /// [suspected](super::Presence::Suspected).
-    pub fn set_suspected(&self, peers: BTreeSet<PeerId>) {
-        self.change(|shell| shell.state.handle_suspected(peers));
-    }
-
-    /// Sets whether every transport to a peer has failed. Its replicas are then
-    /// [blocked](super::Presence::Blocked), also after a restart of this daemon.
-    pub fn set_blocked(&self, peer: PeerId, is_blocked: bool) {
-        self.change(|shell| shell.state.handle_blocked(peer, is_blocked));
+    /// Sets whether container traffic reaches a peer.
+    pub fn set_path(&self, peer: PeerId, path: PathCondition) {
+        self.change(|shell| shell.state.handle_path(peer, path));
     }
 
     /// Sends a best-effort unicast message, relayed by other peers if necessary. The message is
@@ -411,12 +399,12 @@ impl Mesh {
         let mesh = self.clone();
         let identity = shell.credentials.identity.clone();
         let persistent = shell.persistent.subscribe();
-        let warnings = shell.warnings.clone();
+        let source = shell.unwritable_state.clone();
 
         tokio::spawn(async move {
             let on_saved = |state: &_| mesh.change(|shell| shell.handle_saved(state));
             let was_replaced =
-                persistence::run(store, identity, persistent, warnings, on_saved).await;
+                persistence::run(store, identity, persistent, source, on_saved).await;
             if was_replaced {
                 mesh.0.replaced.notify_one();
             }

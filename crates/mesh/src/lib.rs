@@ -68,7 +68,7 @@ pub use self::handle::Mesh;
 pub use self::index::{Found, Index};
 pub use self::password::RemovedHost;
 pub use self::password::pairing::WaitingHost;
-pub use self::peers::FAILURE_TIMEOUT;
+pub use self::peers::{FAILURE_TIMEOUT, PathCondition};
 pub use self::persistence::check_state;
 pub use self::records::{Change, Records};
 pub use self::router::SendError;
@@ -143,8 +143,12 @@ impl Kind {
     pub const CATALOG: Self = Self(25);
     /// The hosts that the peer has invited, and those that are waiting at it to be admitted.
     pub(crate) const PAIRING: Self = Self(26);
+    /// A network of the swarm, keyed by name. Published by managers.
+    pub const SWARM_NETWORK: Self = Self(29);
     /// The claims of swarm services to fixed addresses. Published by managers.
     pub const FIXED: Self = Self(30);
+    /// The names that lead to data on the peer, and the claims that have lost to newer ones.
+    pub const CLAIM: Self = Self(32);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
     fn is_internal(self) -> bool {

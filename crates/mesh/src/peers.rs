@@ -16,8 +16,28 @@ use super::{Kind, MeshEvent, Presence};
 /// about a second, and the rest is a margin for busy hosts and for the backoff of redialling.
 pub const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a peer must have been blocked to fail as soon as it is unreachable. No restart of its
+/// daemon explains that, but it takes a while to find a path to a new or restarted peer.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// How long the tombstone of a forgotten peer is kept.
 const FORGOTTEN_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Whether container traffic reaches a peer from this host, as the transports report it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathCondition {
+    /// Nothing suggests otherwise.
+    Works,
+    /// The peer misses its heartbeats. Its replicas are [suspected](Presence::Suspected).
+    Suspected,
+    /// Every transport has failed. The peer's replicas are [blocked](Presence::Blocked), also after
+    /// a restart of this daemon. After 15 seconds, it [fails](Presence::Failed) as soon as it
+    /// becomes unreachable.
+    Blocked {
+        /// When the last transport failed.
+        since: Instant,
+    },
+}
 
 /// The advertised details and the reachability of the other peers.
 #[derive(Debug, Default)]
@@ -33,12 +53,8 @@ pub(super) struct Peers {
     failed: BTreeSet<PeerId>,
     /// The stale records of peers that had failed when they returned.
     failed_records: BTreeSet<(PeerId, Kind)>,
-    /// The peers whose containers do not respond. No restart of a daemon causes that.
-    silent: BTreeSet<PeerId>,
-    /// The peers that container traffic does not seem to reach at the moment.
-    suspected: BTreeSet<PeerId>,
-    /// The peers to which every transport has failed.
-    blocked: BTreeSet<PeerId>,
+    /// The paths that do not work.
+    paths: BTreeMap<PeerId, PathCondition>,
     forgotten_at: BTreeMap<PeerId, Instant>,
     /// The peers that were reported as excluded, and have not been reachable since.
     excluded: BTreeSet<PeerId>,
@@ -46,19 +62,21 @@ pub(super) struct Peers {
 
 impl Peers {
     /// Starts with the peers that had failed or were blocked when the previous instance stopped.
-    pub(super) fn new(known: &[KnownPeer]) -> Self {
+    pub(super) fn new(known: &[KnownPeer], now: Instant) -> Self {
         let failed = known.iter().filter(|peer| peer.has_failed);
         let blocked = known.iter().filter(|peer| peer.is_blocked);
         Self {
             failed: failed.map(|peer| peer.id).collect(),
-            blocked: blocked.map(|peer| peer.id).collect(),
+            paths: blocked
+                .map(|peer| (peer.id, PathCondition::Blocked { since: now }))
+                .collect(),
             ..Self::default()
         }
     }
 
     /// Returns the presence of a peer's records of one kind.
     pub(super) fn presence(&self, peer: PeerId, kind: Kind, is_stale: bool) -> Presence {
-        let is_doubted = self.suspected.contains(&peer) || self.is_blocked(peer);
+        let is_doubted = self.paths.contains_key(&peer);
         if self.has_failed(peer) || (is_stale && self.failed_records.contains(&(peer, kind))) {
             Presence::Failed
         } else if kind.describes_replicas() && is_doubted {
@@ -86,28 +104,16 @@ impl Peers {
         self.failed.contains(&peer)
     }
 
-    pub(super) fn set_silent(&mut self, peers: BTreeSet<PeerId>) {
-        self.silent = peers;
-    }
-
     pub(super) fn is_blocked(&self, peer: PeerId) -> bool {
-        self.blocked.contains(&peer)
+        matches!(self.paths.get(&peer), Some(PathCondition::Blocked { .. }))
     }
 
-    /// Sets whether a peer is blocked, and returns whether that is a change.
-    pub(super) fn set_blocked(&mut self, peer: PeerId, is_blocked: bool) -> bool {
-        if is_blocked {
-            self.blocked.insert(peer)
-        } else {
-            self.blocked.remove(&peer)
+    /// Sets the condition of the path to a peer, and returns whether that is a change.
+    pub(super) fn set_path(&mut self, peer: PeerId, path: PathCondition) -> bool {
+        match path {
+            PathCondition::Works => self.paths.remove(&peer).is_some(),
+            _ => self.paths.insert(peer, path) != Some(path),
         }
-    }
-
-    /// Replaces the suspected peers, and returns those for which that is a change.
-    pub(super) fn set_suspected(&mut self, peers: BTreeSet<PeerId>) -> BTreeSet<PeerId> {
-        let changed = &self.suspected ^ &peers;
-        self.suspected = peers;
-        changed
     }
 
     /// Ends the failure of a peer that has returned, except for its records of the `stale` kinds.
@@ -212,10 +218,18 @@ impl Peers {
     }
 
     /// Reports `peer` as unreachable. Returns false if it was not reported as reachable.
-    pub(super) fn set_unreachable(&mut self, peer: PeerId, actions: &mut Actions) -> bool {
+    pub(super) fn set_unreachable(
+        &mut self,
+        peer: PeerId,
+        actions: &mut Actions,
+        now: Instant,
+    ) -> bool {
         let has_changed = self.reachable.remove(&peer).is_some();
         if has_changed {
-            let is_silent = self.silent.contains(&peer);
+            let is_silent = matches!(
+                self.paths.get(&peer),
+                Some(PathCondition::Blocked { since }) if *since + SILENCE_TIMEOUT <= now
+            );
             tracing::debug!(%peer, is_silent, "peer is unreachable");
             if is_silent {
                 self.failed.insert(peer);
@@ -266,7 +280,7 @@ impl Peers {
         self.set_info(peer, None);
         self.excluded.remove(&peer);
         self.forgotten_at.insert(peer, now);
-        self.set_unreachable(peer, actions);
+        self.set_unreachable(peer, actions, now);
         self.cancel_expiry(peer);
         tracing::debug!(%peer, "peer was forgotten");
         actions.event(MeshEvent::Forgotten { peer });

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use weave_common::store::{Discard, Document, Report, Store, StoreError, migration};
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource};
 
 use super::addresses::{self, ChosenNetworks};
 use super::dial::KnownPeer;
@@ -122,7 +122,7 @@ pub(super) async fn run(
     store: Store,
     identity: Identity,
     mut persistent: watch::Receiver<PersistentState>,
-    warnings: Warnings,
+    source: WarningSource,
     on_saved: impl Fn(&PersistentState),
 ) -> bool {
     // Start unwritten, because saving the identity may have failed during startup.
@@ -148,10 +148,10 @@ pub(super) async fn run(
         match saved {
             Ok(()) if latest.is_cloned => return true,
             Ok(()) => {
-                warnings.clear("mesh state");
+                source.clear();
                 on_saved(&latest);
             }
-            Err(error) => warnings.set("mesh state", unwritable(&latest, &error)),
+            Err(error) => source.set(unwritable(&latest, &error)),
         }
     }
 }
@@ -173,6 +173,8 @@ fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::warnings::Warnings;
+
     use weave_common::types::PeerId;
 
     use super::*;
@@ -182,14 +184,14 @@ mod tests {
         store: &Store,
         warnings: &Warnings,
     ) -> (Identity, watch::Sender<PersistentState>, Writer) {
-        let identity = Identity::load(Some(store), warnings);
+        let source = warnings.source("state");
+        let identity = Identity::load(Some(store), &source);
         let persistent = watch::Sender::new(PersistentState::load(Some(store)));
-        let (store, warnings) = (store.clone(), warnings.clone());
         let writer = run(
-            store,
+            store.clone(),
             identity.clone(),
             persistent.subscribe(),
-            warnings,
+            source,
             |_| (),
         );
         (identity, persistent, tokio::spawn(writer))
@@ -223,7 +225,7 @@ mod tests {
         assert_eq!(warnings.all(), []);
         drop(persistent);
         assert!(!writer.await.unwrap());
-        let reloaded = Identity::load(Some(&store), &warnings);
+        let reloaded = Identity::load(Some(&store), &warnings.source("state"));
         assert_eq!(reloaded.id(), identity.id());
         assert!(reloaded.epoch() > epoch);
     }
@@ -294,7 +296,7 @@ mod tests {
         drop(persistent);
         writer.await.unwrap();
         assert_eq!(PersistentState::load(Some(&store)).peers, peers);
-        assert!(Identity::load(Some(&store), &warnings).epoch() > epoch);
+        assert!(Identity::load(Some(&store), &warnings.source("state")).epoch() > epoch);
         assert_eq!(warnings.all(), []);
     }
 
@@ -305,7 +307,7 @@ mod tests {
         let (cloned, persistent, writer) = start(&store, &warnings);
         persistent.send_modify(|persistent| persistent.is_cloned = true);
         assert!(writer.await.unwrap());
-        let new = Identity::load(Some(&store), &warnings);
+        let new = Identity::load(Some(&store), &warnings.source("state"));
         assert_ne!(cloned.id(), new.id());
         assert!(new.renewed().is_some());
         assert_eq!(warnings.all(), []);

@@ -17,7 +17,7 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tracing::{Instrument, Span, field};
 use weave_common::store::Store;
 use weave_common::types::PeerId;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
 
 use super::action::Action;
 use super::addresses::{Choices, Host, Route};
@@ -82,7 +82,9 @@ pub(super) struct Shell {
     pub(super) configured: watch::Sender<TargetsBySource>,
     /// The chosen addresses, which are updated before the events that follow from them.
     pub(super) choices: watch::Sender<Choices>,
-    pub(super) warnings: Warnings,
+    warnings: Warnings,
+    pub(super) unwritable_state: WarningSource,
+    unproven_membership: WarningSource,
     /// The listener, resolver and timer tasks.
     pub(super) background: JoinSet<()>,
     /// The task that writes `persistent` to disk.
@@ -109,7 +111,8 @@ impl Shell {
         listening: listener::Status,
     ) -> Self {
         let warnings = Warnings::default();
-        let identity = Identity::load(store, &warnings);
+        let unwritable_state = warnings.source("mesh state");
+        let identity = Identity::load(store, &unwritable_state);
         let mut persistent = PersistentState::load(store);
         persistent.epoch = identity.epoch();
 
@@ -138,6 +141,8 @@ impl Shell {
             accepted,
             configured: watch::Sender::new(config.targets.iter().cloned().collect()),
             choices: watch::Sender::default(),
+            unwritable_state,
+            unproven_membership: warnings.source("swarm"),
             warnings,
             background: JoinSet::new(),
             writer: None,
@@ -609,10 +614,10 @@ impl Shell {
                 );
                 let remedy =
                     "check this node's state with `docker info`; the daemon keeps retrying";
-                self.warnings
-                    .set("swarm", Warning::new(Code::MESH_UNAVAILABLE, what, remedy));
+                self.unproven_membership
+                    .set(Warning::new(Code::MESH_UNAVAILABLE, what, remedy));
             }
-            _ => self.warnings.clear("swarm"),
+            _ => self.unproven_membership.clear(),
         }
 
         // `Action::Membership` is deferred, and a peer may connect before it. Without a proof, that
@@ -824,9 +829,8 @@ fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKeys> 
                 "failed to derive a key from the password: {error}; rejecting all other hosts"
             );
             let remedy = "check the password and the free memory, and restart the daemon";
-            warnings.set(
-                "password",
-                Warning::new(Code::MESH_UNAVAILABLE, what, remedy),
+            warnings.add_permanent(
+                Warning::new(Code::MESH_UNAVAILABLE, what, remedy).about("password"),
             );
             // Leaving the key out would let this host pair.
             Some(PasswordKey::random().into())

@@ -8,20 +8,26 @@
 //! probe, or is already suspected. An idle mesh sends none.
 //!
 //! This state machine is sans-IO. After each event and at the deadline of [`Heartbeats::poll_timeout`],
-//! call [`Heartbeats::poll_transmit`] and then [`Heartbeats::poll_suspected`].
+//! call [`Heartbeats::poll_transmit`] and then [`Heartbeats::poll_paths`], which combines the suspicions
+//! with the verdict of the probes into one report for the mesh.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use tracing::info;
 use weave_common::types::PeerId;
+use weave_mesh::PathCondition;
 use weave_network::Transport;
 
-/// Interval between two heartbeats to a peer.
+/// Interval between two rounds of heartbeats.
 const INTERVAL: Duration = Duration::from_millis(125);
 
-/// The interval grows by this for each monitored peer, which limits all heartbeats to 200 a second.
-const INTERVAL_PER_PEER: Duration = Duration::from_millis(5);
+/// Up to this many monitored peers get a heartbeat in every round. More of them skip rounds while they
+/// respond, which delays only the first miss.
+const FEW_PEERS: usize = 25;
+
+/// How many responsive peers get a heartbeat in one round, at most. That makes 800 a second.
+const MAX_PER_ROUND: usize = 100;
 
 /// How many heartbeats in a row must be missed. At 2 % loss in each direction, that happens by chance
 /// twice a day.
@@ -45,8 +51,8 @@ const RESTART_GRACE: Duration = Duration::from_secs(5);
 /// A suspicion that ends within this time was wrong. Each one doubles the peer's timeout, up to this.
 const WRONG_WITHIN: Duration = Duration::from_secs(4);
 
-/// How long a wrong suspicion affects the timeout.
-const PATIENCE_PERIOD: Duration = Duration::from_secs(300);
+/// How long the timeout stays raised after the last silence that the usual one would not have covered.
+const PATIENCE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A heartbeat to send. Its reply carries the same sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +69,6 @@ pub(super) struct Heartbeats {
     next_seq: u32,
     /// When the next heartbeats are due, if any peer is monitored.
     send_at: Option<Instant>,
-    reported: BTreeSet<PeerId>,
 }
 
 #[derive(Debug, Default)]
@@ -72,9 +77,14 @@ struct Peer {
     /// Whether it has a segment in common with this host. Otherwise no transport leads there.
     is_shared: bool,
     transport: Option<Transport>,
+    /// Since when the probes of every transport have failed.
+    blocked_since: Option<Instant>,
+    reported: Option<PathCondition>,
     /// Until this time, silence is put down to a restart of the peer's daemon.
     grace_until: Option<Instant>,
     active_until: Option<Instant>,
+    /// The rounds since its last heartbeat.
+    skipped: usize,
     /// The sequence numbers and times of the heartbeats since the latest answered one.
     unanswered: VecDeque<(u32, Instant)>,
     /// The smoothed round-trip time and its variation (RFC 9002, section 5.3).
@@ -116,15 +126,24 @@ impl Heartbeats {
         for (id, peer) in &mut self.peers {
             if peer.is_shared != shared.contains(id) {
                 peer.is_shared = !peer.is_shared;
+                peer.blocked_since = peer.blocked_since.and(Some(now));
                 peer.grace_until = Some(now + RESTART_GRACE);
                 peer.unanswered.clear();
             }
         }
     }
 
-    /// Sets the transport that carries container traffic to a peer.
-    pub(super) fn handle_transport(&mut self, id: PeerId, transport: Transport) {
-        self.peers.entry(id).or_default().transport = Some(transport);
+    /// Sets the transport that carries container traffic to a peer, and whether all have failed.
+    pub(super) fn handle_transport(
+        &mut self,
+        id: PeerId,
+        transport: Transport,
+        is_blocked: bool,
+        now: Instant,
+    ) {
+        let peer = self.peers.entry(id).or_default();
+        peer.transport = Some(transport);
+        peer.blocked_since = is_blocked.then(|| peer.blocked_since.unwrap_or(now));
     }
 
     /// Monitors a peer for a while, because it gets traffic or its transport is in doubt.
@@ -142,6 +161,16 @@ impl Heartbeats {
         let Some(position) = peer.unanswered.iter().position(|(own, _)| *own == seq) else {
             return;
         };
+
+        // A peer that keeps stalling keeps its raised timeout.
+        if peer
+            .deadline_after(peer.usual_timeout())
+            .is_some_and(|at| at <= now)
+            && let Some((_, until)) = &mut peer.patience
+            && now < *until
+        {
+            *until = now + PATIENCE_PERIOD;
+        }
 
         let (_, sent) = peer.unanswered[position];
         peer.unanswered.drain(..=position);
@@ -171,6 +200,14 @@ impl Heartbeats {
             return heartbeats;
         }
 
+        let monitored = self.peers.values().filter(|peer| peer.is_monitored(now));
+        let monitored = monitored.count();
+        let rounds = match monitored {
+            ..=FEW_PEERS => 1,
+            _ => monitored.div_ceil(MAX_PER_ROUND).max(2),
+        };
+
+        let mut remaining = MAX_PER_ROUND;
         let seq = self.next_seq;
         self.next_seq = seq.wrapping_add(1);
         for (&id, peer) in &mut self.peers {
@@ -178,6 +215,14 @@ impl Heartbeats {
                 peer.unanswered.clear();
                 continue;
             };
+
+            peer.skipped += 1;
+            if peer.skipped >= rounds && remaining > 0 {
+                remaining -= 1;
+            } else if !peer.is_in_doubt(now) {
+                continue;
+            }
+            peer.skipped = 0;
 
             if peer.unanswered.len() == MAX_UNANSWERED {
                 peer.unanswered.pop_front();
@@ -190,17 +235,16 @@ impl Heartbeats {
             });
         }
 
-        let interval = INTERVAL.max(INTERVAL_PER_PEER * heartbeats.len() as u32);
-        self.send_at = (!heartbeats.is_empty()).then_some(now + interval);
+        self.send_at = (monitored > 0).then_some(now + INTERVAL);
         heartbeats
     }
 
-    /// Returns the suspected peers, if they have changed.
+    /// Returns the paths whose condition has changed.
     #[must_use]
-    pub(super) fn poll_suspected(&mut self, now: Instant) -> Option<BTreeSet<PeerId>> {
-        let mut suspected = BTreeSet::new();
-        for (&id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_shared) {
-            if peer.deadline(now).is_some_and(|at| at <= now) {
+    pub(super) fn poll_paths(&mut self, now: Instant) -> Vec<(PeerId, PathCondition)> {
+        let mut changes = Vec::new();
+        for (&id, peer) in &mut self.peers {
+            if peer.is_shared && peer.deadline(now).is_some_and(|at| at <= now) {
                 let suspicion = peer.suspicion.get_or_insert_with(|| {
                     info!(peer = %id.short(), "a peer does not respond; avoiding its replicas");
                     Suspicion {
@@ -210,16 +254,14 @@ impl Heartbeats {
                 });
                 suspicion.replies = 0;
             }
-            if peer.suspicion.is_some() {
-                suspected.insert(id);
+
+            if let Some(path) = peer.path()
+                && peer.reported.replace(path) != Some(path)
+            {
+                changes.push((id, path));
             }
         }
-
-        if suspected == self.reported {
-            return None;
-        }
-        self.reported.clone_from(&suspected);
-        Some(suspected)
+        changes
     }
 
     /// Returns when to poll again if no event arrives.
@@ -232,9 +274,29 @@ impl Heartbeats {
 }
 
 impl Peer {
+    /// Returns `None` while nothing is known, so that the mesh keeps what the previous daemon found.
+    fn path(&self) -> Option<PathCondition> {
+        match (self.blocked_since, &self.suspicion) {
+            (Some(since), _) if self.is_shared => Some(PathCondition::Blocked { since }),
+            (_, Some(_)) if self.is_shared => Some(PathCondition::Suspected),
+            _ if self.transport.is_none() && self.reported.is_none() => None,
+            _ => Some(PathCondition::Works),
+        }
+    }
+
     fn is_monitored(&self, now: Instant) -> bool {
         let is_active = self.active_until.is_some_and(|until| now < until);
-        self.is_reachable && self.is_shared && (is_active || self.suspicion.is_some())
+        let has_path = self.is_reachable && self.is_shared && self.transport.is_some();
+        has_path && (is_active || self.suspicion.is_some())
+    }
+
+    /// Returns whether a reply is late, and further heartbeats are needed to tell if it is lost.
+    fn is_in_doubt(&self, now: Instant) -> bool {
+        let (smoothed, _) = self.rtt.unwrap_or_default();
+        let is_late = |(_, sent): &(u32, Instant)| *sent + smoothed + INTERVAL / 2 <= now;
+        self.suspicion.is_none()
+            && self.unanswered.len() < MAX_MISSES
+            && self.unanswered.front().is_some_and(is_late)
     }
 
     /// Returns when the peer is to be suspected, unless it responds.
@@ -244,14 +306,23 @@ impl Peer {
         if !self.is_reachable {
             return self.grace_until;
         }
+        self.deadline_after(self.timeout(now))
+    }
+
+    fn deadline_after(&self, timeout: Duration) -> Option<Instant> {
         let (_, sent) = self.unanswered.get(MAX_MISSES - 1)?;
-        Some(*sent + self.timeout(now)).max(self.grace_until)
+        Some(*sent + timeout).max(self.grace_until)
     }
 
     /// Returns the timeout of one heartbeat (RFC 9002, section 6.2.1).
-    fn timeout(&self, now: Instant) -> Duration {
+    fn usual_timeout(&self) -> Duration {
         let (smoothed, variation) = self.rtt.unwrap_or_default();
-        let timeout = smoothed + MIN_TIMEOUT.max(variation * 4);
+        smoothed + MIN_TIMEOUT.max(variation * 4)
+    }
+
+    /// Returns the timeout of one heartbeat, as wrong suspicions have raised it.
+    fn timeout(&self, now: Instant) -> Duration {
+        let timeout = self.usual_timeout();
         match self.patience {
             Some((patience, until)) if now < until => timeout.max(patience),
             _ => timeout,
@@ -284,22 +355,35 @@ mod tests {
         has_traffic: bool,
         replies: BTreeSet<(Instant, u32)>,
         sent: u32,
+        /// Further peers, which always get traffic and reply at once.
+        others: Vec<PeerId>,
+        sent_to_others: u32,
         suspicions: u32,
         is_suspecting: bool,
     }
 
     impl Host {
         fn new(has_traffic: bool) -> Self {
+            Self::with_others(has_traffic, 0)
+        }
+
+        fn with_others(has_traffic: bool, others: u128) -> Self {
             let (mut heartbeats, now) = (Heartbeats::default(), Instant::now());
-            heartbeats.handle_reachability(PEER, true, now);
-            heartbeats.handle_shared(&[PEER].into(), now);
-            heartbeats.handle_transport(PEER, Transport::Tunnel);
+            let others = Vec::from_iter((0..others).map(|n| PeerId::from_bytes(n.to_be_bytes())));
+            let all = BTreeSet::from_iter(others.iter().copied().chain([PEER]));
+            heartbeats.handle_shared(&all, now);
+            for peer in all {
+                heartbeats.handle_reachability(peer, true, now);
+                heartbeats.handle_transport(peer, Transport::Tunnel, false, now);
+            }
             let mut host = Self {
                 heartbeats,
                 now,
                 has_traffic,
                 replies: BTreeSet::new(),
                 sent: 0,
+                others,
+                sent_to_others: 0,
                 suspicions: 0,
                 is_suspecting: false,
             };
@@ -317,13 +401,21 @@ mod tests {
                 for (_, seq) in self.replies.extract_if(.., |(at, _)| *at <= self.now) {
                     self.heartbeats.handle_reply(PEER, seq, self.now);
                 }
-                for Heartbeat { seq, .. } in self.heartbeats.poll_transmit(self.now) {
+                for other in &self.others {
+                    self.heartbeats.monitor(*other, self.now);
+                }
+                for Heartbeat { peer, seq, .. } in self.heartbeats.poll_transmit(self.now) {
+                    if peer != PEER {
+                        self.sent_to_others += 1;
+                        self.heartbeats.handle_reply(peer, seq, self.now);
+                        continue;
+                    }
                     self.sent += 1;
                     self.replies
                         .extend(rtt(self.sent).map(|rtt| (self.now + rtt, seq)));
                 }
-                if let Some(suspected) = self.heartbeats.poll_suspected(self.now) {
-                    self.is_suspecting = !suspected.is_empty();
+                for (_, path) in self.heartbeats.poll_paths(self.now) {
+                    self.is_suspecting = path == PathCondition::Suspected;
                     self.suspicions += u32::from(self.is_suspecting);
                 }
 
@@ -364,6 +456,33 @@ mod tests {
     }
 
     #[test]
+    fn a_path_is_blocked_from_the_failure_of_its_last_transport_while_it_is_needed() {
+        let (mut heartbeats, since) = (Heartbeats::default(), Instant::now());
+        heartbeats.handle_reachability(PEER, true, since);
+        heartbeats.handle_shared(&[PEER].into(), since);
+        assert_eq!(heartbeats.poll_paths(since), []);
+
+        heartbeats.handle_transport(PEER, Transport::Vxlan, true, since);
+        let now = since + SECOND;
+        heartbeats.handle_transport(PEER, Transport::Tunnel, true, now);
+        assert_eq!(
+            heartbeats.poll_paths(now),
+            [(PEER, PathCondition::Blocked { since })]
+        );
+        assert_eq!(heartbeats.poll_paths(now), []);
+
+        heartbeats.handle_shared(&BTreeSet::new(), now);
+        assert_eq!(heartbeats.poll_paths(now), [(PEER, PathCondition::Works)]);
+        heartbeats.handle_shared(&[PEER].into(), now);
+        assert_eq!(
+            heartbeats.poll_paths(now),
+            [(PEER, PathCondition::Blocked { since: now })]
+        );
+        heartbeats.handle_transport(PEER, Transport::Tunnel, false, now);
+        assert_eq!(heartbeats.poll_paths(now), [(PEER, PathCondition::Works)]);
+    }
+
+    #[test]
     fn a_restart_is_no_cause_for_suspicion_unless_it_takes_long() {
         let mut host = Host::new(true);
         host.run(Duration::from_millis(200), |_| None);
@@ -393,6 +512,33 @@ mod tests {
         let mut host = Host::new(true);
         host.run(280 * SECOND, |number| LAN.filter(|_| number % 40 >= 8));
         assert!((1..=3).contains(&host.suspicions), "{}", host.suspicions);
+    }
+
+    #[test]
+    fn a_link_that_has_stopped_flapping_fails_over_as_quickly_as_before() {
+        let mut host = Host::new(true);
+        for _ in 0..6 {
+            host.run(2 * SECOND, |_| None);
+            host.run(2 * SECOND, |_| LAN);
+        }
+        host.run(18 * SECOND, |_| LAN);
+        assert!(!host.is_suspecting);
+
+        host.run(Duration::from_millis(700), |_| None);
+        assert!(host.is_suspecting);
+    }
+
+    #[test]
+    fn many_peers_slow_failover_only_a_little() {
+        for (peers, limit) in [(25, 700), (26, 800), (200, 800), (1000, 1800)] {
+            for phase in 0..10 {
+                let mut host = Host::with_others(true, peers - 1);
+                host.run(INTERVAL * phase + INTERVAL / 10, |_| LAN);
+                host.run(Duration::from_millis(limit), |_| None);
+                assert!(host.is_suspecting, "{peers} peers, phase {phase}");
+                assert!(host.sent_to_others < 800 * 14, "{peers} peers");
+            }
+        }
     }
 
     #[test]

@@ -23,6 +23,8 @@
 
 mod choice;
 mod heartbeat;
+#[cfg(test)]
+mod heartbeat_cost;
 mod offload_probe;
 pub mod path_mtu;
 mod probe_schedule;

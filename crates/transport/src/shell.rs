@@ -16,12 +16,12 @@ use tokio::time::{sleep_until, timeout};
 use tracing::{debug, error, info};
 use weave_common::tick;
 use weave_common::types::PeerId;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
 use weave_datapath::{DatapathError, HostDatapath};
 use weave_firewall::vxlan_filter;
 use weave_mesh::addresses::Choices;
 use weave_mesh::datagrams::{self, ConnectionLimiter};
-use weave_mesh::{Kind, Mesh, MeshEvent, MeshEvents};
+use weave_mesh::{Kind, Mesh, MeshEvent, MeshEvents, PathCondition};
 use weave_network::record::Record;
 use weave_network::{EncryptionSettings, Networks, SharedPeers, Transport};
 use weave_tunnel::io::stream::DatagramStream;
@@ -49,6 +49,7 @@ pub async fn run(
     networks: Networks,
     datapath: Arc<HostDatapath>,
     warnings: Warnings,
+    failed_filter: WarningSource,
 ) {
     if !datapath.is_available() {
         return;
@@ -74,7 +75,10 @@ pub async fn run(
         mesh,
         networks,
         datapath,
-        warnings,
+        failed_filter,
+        failed_tunnel: warnings.source("tunnel"),
+        failed_probes: warnings.source("vxlan"),
+        faulty_paths: warnings.source(""),
         updates_tx,
         probes: None,
         streams: StreamAddresses::default(),
@@ -100,7 +104,10 @@ struct Shell {
     mesh: Mesh,
     networks: Networks,
     datapath: Arc<HostDatapath>,
-    warnings: Warnings,
+    failed_filter: WarningSource,
+    failed_tunnel: WarningSource,
+    failed_probes: WarningSource,
+    faulty_paths: WarningSource,
     updates_tx: mpsc::UnboundedSender<Update>,
     probes: Option<VxlanProbes>,
     streams: StreamAddresses,
@@ -172,9 +179,7 @@ impl Shell {
                 _ = probe_round.tick() => {
                     self.vxlan_rules.retry(self.selector.senders()).await;
                     self.send_probes().await;
-                    for (subject, warning) in self.selector.warnings(Instant::now()) {
-                        self.warnings.note(subject, warning);
-                    }
+                    self.faulty_paths.replace(self.selector.warnings(Instant::now()));
                 }
                 () = wait_for(deadline) => self.selector.handle_timeout(Instant::now()),
                 () = wait_for(heartbeat_at) => {}
@@ -193,7 +198,7 @@ impl Shell {
         let rules = &self.vxlan_rules;
         let known = self.selector.senders().clone();
         let senders =
-            vxlan_senders::restore_filter(&mut encryption, rules, known, &self.warnings).await;
+            vxlan_senders::restore_filter(&mut encryption, rules, known, &self.failed_filter).await;
 
         publish_trust(&self.mesh, &encryption.trusted);
         self.networks.set_encryption(encryption.clone());
@@ -201,7 +206,7 @@ impl Shell {
             .handle_encryption(encryption, senders, Instant::now());
     }
 
-    /// Sends the heartbeats that are due, and tells the mesh which peers miss theirs.
+    /// Sends the heartbeats that are due, and tells the mesh which paths have changed.
     fn run_heartbeats(&mut self) {
         let now = Instant::now();
         for Heartbeat {
@@ -217,8 +222,8 @@ impl Shell {
                     .with_tunnel(|tunnel| tunnel.send_heartbeat(peer, seq)),
             }
         }
-        if let Some(suspected) = self.heartbeats.poll_suspected(now) {
-            self.mesh.set_suspected(suspected);
+        for (peer, path) in self.heartbeats.poll_paths(now) {
+            self.mesh.set_path(peer, path);
         }
     }
 
@@ -235,7 +240,7 @@ impl Shell {
             }
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
                 self.heartbeats.handle_removal(peer);
-                self.mesh.set_blocked(peer, false);
+                self.mesh.set_path(peer, PathCondition::Works);
             }
             _ => {}
         }
@@ -323,7 +328,6 @@ impl Shell {
                         .set_records(Kind::MAPPING, &record.into_iter().collect());
                 }
                 Action::SetTransport(peer, choice) => self.set_transport(peer, choice).await,
-                Action::ReportSilent(peers) => self.mesh.set_silent(peers),
             }
         }
     }
@@ -343,9 +347,9 @@ impl Shell {
             reason = selected.reason,
             "transport chosen"
         );
-        self.heartbeats.handle_transport(peer, selected.transport);
-        self.mesh
-            .set_blocked(peer, choice.reason == Reason::Unreachable);
+        let is_blocked = choice.reason == Reason::Unreachable;
+        self.heartbeats
+            .handle_transport(peer, selected.transport, is_blocked, Instant::now());
         self.networks.set_transport(peer, selected);
     }
 
@@ -410,7 +414,7 @@ impl Shell {
 
         match started {
             Ok(()) => {
-                self.warnings.clear("tunnel");
+                self.failed_tunnel.clear();
                 self.selector.handle_tunnel_started(Instant::now());
             }
             Err(error) => {
@@ -420,7 +424,7 @@ impl Shell {
                 };
                 let warning = Warning::new(code, error.to_string(), error.remedy());
                 let is_needed = self.selector.config.encryption.encrypt;
-                self.warnings.set("tunnel", warning.outage_if(is_needed));
+                self.failed_tunnel.set(warning.outage_if(is_needed));
             }
         }
     }
@@ -432,13 +436,11 @@ impl Shell {
             .handle_probe_setup(result.is_ok(), Instant::now());
 
         match result {
-            Ok(()) => self.warnings.clear("vxlan"),
+            Ok(()) => self.failed_probes.clear(),
             Err(error) => {
                 let remedy = "all traffic uses the tunnel until a retry succeeds";
-                self.warnings.set(
-                    "vxlan",
-                    Warning::new(Code::VXLAN_FAILED, error.to_string(), remedy),
-                );
+                self.failed_probes
+                    .set(Warning::new(Code::VXLAN_FAILED, error.to_string(), remedy));
             }
         }
     }

@@ -40,7 +40,6 @@ struct Host {
     connections: Vec<Action>,
     mapping: Option<SocketAddr>,
     links: Vec<PeerId>,
-    silent: BTreeSet<PeerId>,
 }
 
 impl Host {
@@ -68,7 +67,6 @@ impl Host {
             connections: Vec::new(),
             mapping: None,
             links: Vec::new(),
-            silent: BTreeSet::new(),
         };
         host.selector.handle_mesh_event(MeshEvent::Current, now);
         host.reach(PEER, ADDRESS);
@@ -173,7 +171,6 @@ impl Host {
                 Action::Probe(peers) => self.probed = peers,
                 Action::Connect(..) | Action::Disconnect(_) => self.connections.push(action),
                 Action::PublishMapping(mapping) => self.mapping = mapping,
-                Action::ReportSilent(peers) => self.silent = peers,
                 Action::SetTransport(peer, choice) => {
                     // Peers that are in the topology must be logged with their nickname.
                     let known = self.status().peers.iter().any(|known| known.id == peer);
@@ -243,7 +240,7 @@ fn direct(to: SocketAddr) -> PathState {
 
 fn warns(host: &Host, text: &str) -> bool {
     let warnings = host.selector.warnings(host.now);
-    let mut warnings = warnings.iter().flat_map(|(_, warning)| warning);
+    let mut warnings = warnings.iter();
     warnings.any(|warning| warning.message.contains(text))
 }
 
@@ -341,35 +338,29 @@ fn excluded_peer_that_returns_gets_a_new_probe_generation() {
 }
 
 #[test]
-fn a_peer_is_reported_as_silent_while_no_transport_works() {
+fn a_peer_is_down_while_no_transport_works() {
     for encrypt in [false, true] {
         let mut host = Host::new(ME, encrypt);
-        host.wait(SECOND * 14);
-        assert!(host.silent.is_empty());
         host.wait(SECOND * 30);
-        assert_eq!(host.silent, [PEER].into());
+        assert!(host.selector.peers[&PEER].is_down());
 
         host.path(PEER, direct_to_own_address());
         host.wait(SECOND * 5);
-        assert!(host.silent.is_empty());
+        assert!(!host.selector.peers[&PEER].is_down());
 
         host.path(PEER, PathState::Down);
         host.wait(SECOND * 30);
-        assert_eq!(host.silent, [PEER].into());
-
-        host.selector.handle_shared(SharedPeers::new());
-        host.run_actions();
-        assert!(host.silent.is_empty());
+        assert!(host.selector.peers[&PEER].is_down());
     }
 }
 
 #[test]
-fn a_peer_whose_daemon_has_stopped_is_not_silent() {
+fn a_peer_whose_daemon_has_stopped_is_not_down() {
     let mut host = Host::new(ME, true);
     host.path(PEER, direct_to_own_address());
     host.lose();
     host.wait(SECOND * 60);
-    assert!(host.silent.is_empty());
+    assert!(!host.selector.peers[&PEER].is_down());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_common::task::blocking;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_firewall::vxlan_filter;
 use weave_network::EncryptionSettings;
 
@@ -18,7 +18,7 @@ pub async fn restore_filter(
     encryption: &mut EncryptionSettings,
     rules: &VxlanRules,
     known: BTreeSet<IpAddr>,
-    warnings: &Warnings,
+    source: &WarningSource,
 ) -> BTreeSet<IpAddr> {
     let allowed = encryption.clone();
     let (port, is_blocked) = (rules.port(), rules.is_blocked());
@@ -26,7 +26,7 @@ pub async fn restore_filter(
     let filter = move || vxlan_filter::resume(port, known, is_allowed);
     let error = match blocking(filter).await {
         Ok(senders) => {
-            warnings.clear("vxlan filter");
+            source.clear();
             return senders;
         }
         Err(error) => error,
@@ -48,12 +48,9 @@ pub async fn restore_filter(
 
     // A host that never uses VXLAN does not miss the filter.
     if encryption.allows_vxlan() {
-        warnings.set(
-            "vxlan filter",
-            Warning::new(Code::VXLAN_FAILED, message, remedy),
-        );
+        source.set(Warning::new(Code::VXLAN_FAILED, message, remedy));
     } else {
-        warnings.clear("vxlan filter");
+        source.clear();
     }
 
     encryption.trusted.clear();

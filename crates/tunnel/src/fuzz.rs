@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
-use weave_common::types::PeerId;
+use weave_common::types::{Mac, PeerId};
 use weave_linux::tap::{VNET_HEADER, VnetHeader};
 use zeroize::Zeroizing;
 
@@ -188,10 +188,17 @@ impl FrameSink for Sink {
         true
     }
 
-    fn deliver(&mut self, _vni: u32, pieces: &[IoSlice<'_>]) {
+    fn accepts_large_frames(&self, _vni: u32, destination: Mac) -> bool {
+        destination.octets()[5].is_multiple_of(2)
+    }
+
+    fn deliver(&mut self, _vni: u32, pieces: &[IoSlice<'_>]) -> bool {
         self.frames += 1;
         self.bytes += pieces.iter().map(|piece| piece.len()).sum::<usize>();
+        true
     }
+
+    fn undelivered(&mut self, _vni: u32) {}
 
     fn malformed(&mut self) {}
 }

@@ -1,11 +1,11 @@
 //! The tunnel: an encrypted, authenticated user-space transport for container traffic over UDP.
 //!
-//! Each segment's bridge has a TAP port. Frames on it may be GSO super-frames, which hold the
+//! Each segment's bridge has a [`Tap`]. Frames on it may be GSO super-frames, which hold the
 //! payloads of many packets behind one set of headers. Most of the cost is per packet rather than
-//! per byte, so frames stay coalesced for as long as possible, using GSO and GRO on both the TAP
-//! device and the UDP socket. There are two kinds of thread:
+//! per byte, so frames stay coalesced for as long as possible, using GSO and GRO on both the tap
+//! and the UDP socket. There are two kinds of thread:
 //!
-//! - Workers move frames from the TAPs and packets from the UDP socket into queues, and serve those
+//! - Workers move frames from the taps and packets from the UDP socket into queues, and serve those
 //!   queues fairly. They split, encrypt and send the frames, and they decrypt, coalesce and deliver
 //!   the packets.
 //! - The control thread handles keys, probes and everything else that is not per-packet work.
@@ -45,8 +45,8 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
 use thiserror::Error;
 use weave_common::forwarding::Forwarding;
-use weave_common::types::{PeerId, SegmentId, Vni};
-use weave_linux::tap::{Tap, TapOffloads};
+use weave_common::types::{Mac, PeerId, SegmentId, Vni};
+use weave_linux::tap::{self, Tap};
 use weave_linux::udp::UdpSocket;
 
 use self::control::{Control, Input};
@@ -239,16 +239,25 @@ impl Tunnel {
     /// Adds or updates a segment. `tap` must be a port of the segment's bridge.
     ///
     /// Frames are forwarded according to `forwarding`. VXLAN next hops are left to the kernel.
-    pub fn set_segment(&self, id: SegmentId, vni: Vni, tap: Arc<Tap>, forwarding: Forwarding) {
+    /// Only the `large_receivers` get frames of more than 64 KiB.
+    pub fn set_segment(
+        &self,
+        id: SegmentId,
+        vni: Vni,
+        tap: Arc<Tap>,
+        forwarding: Forwarding,
+        large_receivers: Arc<BTreeSet<Mac>>,
+    ) {
         let segment = Segment {
             vni,
             tap,
             forwarding,
+            large_receivers,
         };
         self.command(|control, _| control.set_segment(id, segment));
     }
 
-    /// Removes a segment from the tunnel without deleting its TAP device.
+    /// Removes a segment from the tunnel without deleting its tap.
     pub fn remove_segment(&self, segment: &SegmentId) {
         let segment = segment.clone();
         self.command(move |control, _| control.remove_segment(&segment));
@@ -331,20 +340,15 @@ impl Tunnel {
         })
     }
 
-    /// Returns the names of the offloads that the socket or all TAP devices use.
+    /// Returns the names of the offloads that the socket or all taps use.
     fn offloads(&self) -> Vec<String> {
-        let table = self.shared.table();
-        let all_taps_have = |has: fn(TapOffloads) -> bool| {
-            let segments = &table.segments;
-            !segments.is_empty() && segments.iter().all(|segment| has(segment.tap.offloads()))
-        };
-
+        let has_taps = !self.shared.table().segments.is_empty();
         let offloads = [
             ("udp_segment", self.shared.socket.has_gso()),
             ("udp_gro", self.shared.socket.has_gro()),
-            ("tap_checksum", all_taps_have(|tap| tap.checksum)),
-            ("tap_tcp", all_taps_have(|tap| tap.tcp)),
-            ("tap_udp", all_taps_have(|tap| tap.udp)),
+            ("tap_checksum", has_taps),
+            ("tap_tcp", has_taps),
+            ("tap_udp", has_taps && tap::supports_udp_gso()),
         ];
         offloads
             .into_iter()

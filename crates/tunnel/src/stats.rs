@@ -37,7 +37,7 @@ pub(crate) enum DropReason {
     Malformed,
     /// The frame belongs to a segment that does not exist on this host.
     NoSegment,
-    /// Reading the frame from the TAP device, or writing it there, failed.
+    /// Reading the frame from the tap, or writing it there, failed.
     DeviceFailed,
     /// Some of the frame's tunnel fragments never arrived.
     Incomplete,

@@ -22,7 +22,7 @@ use crate::{GATEWAY_MAC, tap_name};
 pub(super) enum RemotePort {
     /// A kernel VXLAN device over IPv4 or IPv6.
     Vxlan(IpVersion),
-    /// The tunnel's TAP device.
+    /// The tunnel's tap.
     Tap,
 }
 

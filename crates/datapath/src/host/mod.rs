@@ -1,7 +1,7 @@
 //! The kernel-backed datapath.
 //!
 //! Each segment has one bridge, and each container is attached to it by a veth pair. VXLAN devices
-//! and the tunnel's TAP device connect the bridge to other hosts. Netlink calls block, so they run
+//! and the tunnel's tap connect the bridge to other hosts. Netlink calls block, so they run
 //! on the blocking thread pool with a timeout.
 
 mod devices;
@@ -11,10 +11,11 @@ pub mod probe_frame;
 mod resolution;
 mod underlay;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
+use std::thread;
 use std::time::Duration;
 
 use devices::{Devices, Errors};
@@ -26,7 +27,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
 use weave_common::forwarding::Forwarding;
-use weave_common::types::{Mac, PeerId, SegmentId};
+use weave_common::types::{EndpointId, Mac, PeerId, SegmentId};
 use weave_linux::fdb::{self, Learning};
 use weave_linux::link::LinkTraffic;
 use weave_linux::netlink::{self, Netlink, NetlinkError};
@@ -287,10 +288,50 @@ impl HostDatapath {
         .await
     }
 
-    /// Returns the number of frames that the TAP devices have dropped before the tunnel read them.
+    /// Returns the number of frames that the taps have dropped before the tunnel read them.
     pub async fn tap_drops(&self) -> Result<u64, DatapathError> {
-        self.query("read TAP drop counters", Devices::count_tap_drops)
-            .await
+        let what = "read the drop counters of the taps";
+        self.run(what, move |inner| {
+            let drops = inner.devices().count_tap_drops();
+            drops.map_err(step(|| what.to_owned()))
+        })
+        .await
+    }
+
+    /// Disconnects the tunnel from all bridges. Call this before exiting, which would otherwise take
+    /// longer with every segment.
+    ///
+    /// # Errors
+    /// Fails if the datapath is unavailable.
+    pub async fn close_taps(&self) -> Result<(), DatapathError> {
+        self.run("close the taps", |inner| {
+            let taps = inner.devices().taps();
+            thread::scope(|scope| {
+                for tap in &taps {
+                    // The exit closes any tap that is left.
+                    let _ = thread::Builder::new().spawn_scoped(scope, || tap.close());
+                }
+            });
+            Ok(())
+        })
+        .await
+    }
+
+    /// Lets a joining container receive [large frames](weave_linux::large_frames). If it
+    /// `may_send` them, it does so on a segment that has no VXLAN devices.
+    ///
+    /// # Errors
+    /// Fails if the endpoint has no port, or Docker has already moved its interface.
+    pub async fn allow_large_frames(
+        &self,
+        endpoint: &EndpointId,
+        may_send: bool,
+    ) -> Result<(), DatapathError> {
+        let endpoint = endpoint.clone();
+        self.query("allow large frames", move |devices| {
+            devices.allow_large_frames(&endpoint, may_send)
+        })
+        .await
     }
 
     /// Creates the sockets that send and receive VXLAN probes.
@@ -386,6 +427,7 @@ impl Inner {
         // Held throughout, so that a slow update cannot overwrite a later one.
         let mut reader = self.reader.lock();
         let neighbours = forwarding.neighbours.clone();
+        let displaced = forwarding.displaced.clone();
         let bridge_to_dump = self.devices().set_desired_forwarding(segment, forwarding)?;
 
         // A dump is slow, so it runs without the lock on the devices, which Docker's calls need.
@@ -400,6 +442,7 @@ impl Inner {
         // The pruning of ARP requests does not depend on the FDB, so update it even after an error.
         let multicast = self.devices().mdb_unsupported.clone();
         let mut resolution = self.resolution.lock();
+        resolution.displace(segment.tag(), displaced);
         resolution.set(segment.tag(), neighbours);
         *self.pruning_limits.lock() = PruningLimits {
             multicast,
@@ -432,6 +475,7 @@ impl Inner {
         // Take this lock first. It may be held indefinitely, and waiting for it while holding
         // `segments` would block the creation of new segments.
         let mut netlink = self.teardown.lock();
+        self.resolution.lock().displace(tag, BTreeSet::new());
         self.resolution.lock().set(tag, None);
 
         let _guard = self.segments.lock();

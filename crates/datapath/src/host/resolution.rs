@@ -5,6 +5,9 @@
 //! second. Announcements and duplicate address detection are always flooded. The bridge's
 //! `neigh_suppress` would swallow them, which delays a VRRP failover by 45 seconds.
 //!
+//! The table also drops the frames of a container whose address belongs to another one, so that it
+//! answers no requests.
+//!
 //! The table's hook slows down all bridged traffic, so it exists only while a segment needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,6 +84,8 @@ pub(super) struct Resolution {
     table: Table,
     /// The segments that use the table, by tag.
     wanted: BTreeMap<u32, Neighbours>,
+    /// The ports that must not send, by the tag of their segment. No set is empty.
+    displaced: BTreeMap<u32, BTreeSet<String>>,
     failure: Option<String>,
     is_stopping: bool,
 }
@@ -90,6 +95,7 @@ impl Resolution {
         Self {
             table: Table::new(TABLE, &[Family::Bridge]).in_namespace(namespace),
             wanted: BTreeMap::new(),
+            displaced: BTreeMap::new(),
             failure: None,
             is_stopping: false,
         }
@@ -114,6 +120,18 @@ impl Resolution {
         }
     }
 
+    /// Sets the ports of the segment with this tag whose frames are dropped.
+    pub(super) fn displace(&mut self, tag: u32, ports: BTreeSet<String>) {
+        let before = self.displaced.remove(&tag).unwrap_or_default();
+        let is_changed = before != ports;
+        if !ports.is_empty() {
+            self.displaced.insert(tag, ports);
+        }
+        if is_changed {
+            self.rebuild();
+        }
+    }
+
     /// Undoes the changes of other programs to the table.
     pub(super) fn restore(&mut self) {
         // After a failure, the next call to `set` retries.
@@ -122,7 +140,7 @@ impl Resolution {
         }
     }
 
-    /// Removes the table permanently.
+    /// Floods all requests from now on. Displaced ports stay closed.
     pub(super) fn stop(&mut self) {
         self.is_stopping = true;
         self.wanted.clear();
@@ -146,11 +164,11 @@ impl Resolution {
     }
 
     fn write(&mut self) -> Result<(), NftError> {
-        if self.wanted.is_empty() {
+        if self.wanted.is_empty() && self.displaced.is_empty() {
             return self.table.remove();
         }
 
-        let mut batch = rules();
+        let mut batch = rules(self.displaced.values().flatten());
         for (tag, neighbours) in &self.wanted {
             change_segment(&mut batch, *tag, &Neighbours::default(), neighbours);
         }
@@ -159,7 +177,7 @@ impl Resolution {
 }
 
 /// Returns a batch that creates the table with empty sets.
-fn rules() -> Batch {
+fn rules<'a>(displaced: impl Iterator<Item = &'a String>) -> Batch {
     let mut batch = Batch::new(Family::Bridge, TABLE);
     batch.add_table();
     batch.add_map(PORTS, KeyType::Interface, KeyType::Mark);
@@ -179,6 +197,10 @@ fn rules() -> Batch {
     let chain = "prerouting";
     let icmpv6 = V6.packets().equals(&V6.next_header(), [V6.icmp_protocol()]);
     batch.add_base_chain(chain, ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
+    for port in displaced {
+        let from_port = Rule::new().named(&Field::INPUT_INTERFACE, port);
+        batch.add_rule(chain, &from_port.then(Verdict::Drop));
+    }
     batch.add_rules(chain, [Rule::arp().goto(ARP.chain), icmpv6.goto(NDP.chain)]);
     batch
 }

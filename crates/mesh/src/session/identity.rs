@@ -11,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use weave_common::store::{Document, Report, Store, StoreError};
 use weave_common::types::PeerId;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_linux::clock;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
@@ -77,7 +77,7 @@ impl Identity {
     ///
     /// This never fails. If the store is unusable, the identity lasts only until the process exits,
     /// and a warning explains the cause and the remedy.
-    pub(crate) fn load(store: Option<&Store>, warnings: &Warnings) -> Self {
+    pub(crate) fn load(store: Option<&Store>, source: &WarningSource) -> Self {
         let Some(store) = store else {
             return Self::generate();
         };
@@ -96,7 +96,7 @@ impl Identity {
 
         // Store the start counter before it is used, so that a crash cannot make it repeat.
         if let Err(error) = identity.save(identity.epoch, store) {
-            warnings.set("mesh state", unwritable(store, &error));
+            source.set(unwritable(store, &error));
         }
         identity
     }
@@ -234,6 +234,8 @@ fn unwritable(store: &Store, error: &StoreError) -> Warning {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::warnings::Warnings;
+
     use super::*;
 
     #[test]
@@ -241,8 +243,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let warnings = Warnings::default();
-        let first = Identity::load(Some(&store), &warnings);
-        let second = Identity::load(Some(&store), &warnings);
+        let source = warnings.source("state");
+        let first = Identity::load(Some(&store), &source);
+        let second = Identity::load(Some(&store), &source);
         assert_eq!(warnings.all(), []);
         assert_eq!(first.id(), second.id());
         assert!(second.epoch() > first.epoch());
@@ -254,7 +257,8 @@ mod tests {
         // Not even root can create directories in /proc.
         let store = Store::at("/proc/weave");
         let warnings = Warnings::default();
-        Identity::load(Some(&store), &warnings);
+        let source = warnings.source("state");
+        Identity::load(Some(&store), &source);
         assert!(
             warnings.all()[0]
                 .message

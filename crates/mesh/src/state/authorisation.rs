@@ -80,7 +80,7 @@ impl MeshState {
             self.drop_records(peer, now);
         }
 
-        self.report_unreachable(peer);
+        self.report_unreachable(peer, now);
         self.peers.exclude(peer, &mut self.actions);
     }
 

@@ -168,7 +168,7 @@ impl MeshState {
             lapsed.insert(*peer, *cause, now);
         }
 
-        let mut peers = Peers::new(&config.known);
+        let mut peers = Peers::new(&config.known, now);
         let absent = Absent::new(&config.known);
         for peer in absent.ids() {
             peers.start_expiry(peer, now);
@@ -374,12 +374,6 @@ impl MeshState {
     /// Call this periodically, even if the list has not changed.
     pub fn handle_swarm_nodes(&mut self, nodes: BTreeSet<String>, now: Instant) {
         self.members.handle_swarm_nodes(nodes, now);
-    }
-
-    /// Sets the peers whose containers do not respond to this host. If such a peer becomes
-    /// unreachable, it has failed at once.
-    pub fn handle_silent(&mut self, peers: BTreeSet<PeerId>) {
-        self.peers.set_silent(peers);
     }
 
     /// Applies a delta from the cache, with the same checks as a delta from the network.

@@ -1,6 +1,5 @@
 //! Decides which peers are reachable, and delivers each set of records with its presence.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 use tracing::debug;
@@ -9,6 +8,7 @@ use weave_common::types::PeerId;
 use super::MeshState;
 use crate::gossip::records::LinkInfo;
 use crate::gossip::replica::Visible;
+use crate::peers::PathCondition;
 use crate::standing::Standing;
 use crate::{Kind, MeshEvent};
 
@@ -30,18 +30,13 @@ impl MeshState {
         events
     }
 
-    /// Sets the peers that container traffic does not seem to reach, which changes the presence of
-    /// their replicas.
-    pub fn handle_suspected(&mut self, peers: BTreeSet<PeerId>) {
-        for peer in self.peers.set_suspected(peers) {
+    /// Sets the condition of the path to a peer, which changes the presence of its replicas.
+    pub fn handle_path(&mut self, peer: PeerId, path: PathCondition) {
+        let was_blocked = self.peers.is_blocked(peer);
+        if self.peers.set_path(peer, path) {
             self.deliver_replicas(peer);
         }
-    }
-
-    /// Sets whether every transport to a peer has failed, which changes the presence of its replicas.
-    pub fn handle_blocked(&mut self, peer: PeerId, is_blocked: bool) {
-        if self.peers.set_blocked(peer, is_blocked) {
-            self.deliver_replicas(peer);
+        if self.peers.is_blocked(peer) != was_blocked {
             self.persist();
         }
     }
@@ -85,8 +80,8 @@ impl MeshState {
     }
 
     /// Reports `peer` as unreachable. Returns false if it was not reported as reachable.
-    pub(super) fn report_unreachable(&mut self, peer: PeerId) -> bool {
-        let has_changed = self.peers.set_unreachable(peer, &mut self.actions);
+    pub(super) fn report_unreachable(&mut self, peer: PeerId, now: Instant) -> bool {
+        let has_changed = self.peers.set_unreachable(peer, &mut self.actions, now);
         if has_changed {
             self.deliver_records(peer);
         }
@@ -143,7 +138,7 @@ impl MeshState {
         if self.replica.contains(peer) {
             self.peers.start_expiry(peer, now);
         }
-        let has_changed = self.report_unreachable(peer);
+        let has_changed = self.report_unreachable(peer, now);
         if has_changed && self.peers.has_failed(peer) {
             self.schedule_persist(now);
         }

@@ -13,7 +13,6 @@ mod failures;
 mod nat;
 mod paths;
 mod relay;
-mod silence;
 mod vxlan;
 mod warnings;
 
@@ -73,8 +72,6 @@ pub(super) enum Action {
     PublishMapping(Option<SocketAddr>),
     /// Notify the networks of a peer's new transport. See [`PathSelector::describe`].
     SetTransport(PeerId, Choice),
-    /// Report to the mesh the peers to which no transport has worked for a while.
-    ReportSilent(BTreeSet<PeerId>),
 }
 
 /// One peer's addresses, probe results and selected transport.
@@ -126,8 +123,6 @@ pub(super) struct Peer {
     chooser: Chooser,
     /// The choice last reported to the networks.
     reported: Option<Choice>,
-    /// Since when no transport has worked, although the peer shares a segment with this host.
-    down_since: Option<Instant>,
     failures: Failures,
 }
 
@@ -168,8 +163,6 @@ pub(super) struct PathSelector {
     filter_update_at: Option<Instant>,
     /// When [`Config::former_senders`] expires. `None` until the first recomputation.
     former_until: Option<Instant>,
-    /// The peers last reported to the mesh as silent.
-    silent: BTreeSet<PeerId>,
     actions: VecDeque<Action>,
 }
 
@@ -197,7 +190,6 @@ impl PathSelector {
             changed: false,
             decide_at: None,
             pause_until: None,
-            silent: BTreeSet::new(),
             actions: VecDeque::new(),
         }
     }
@@ -469,7 +461,6 @@ impl PathSelector {
         self.update_probes(now);
         self.update_choices(now);
         self.update_unprobed();
-        self.update_silent(now);
         bring_forward(&mut self.decide_at, self.query_at);
     }
 
@@ -608,7 +599,6 @@ impl Peer {
             observed_address: None,
             chooser: Chooser::default(),
             reported: None,
-            down_since: None,
             chosen: None,
             answered_at: None,
             failures: Failures::default(),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use weave_common::nicknames::{Nicknames, short_list};
+use weave_common::nicknames::Nicknames;
 use weave_common::warnings::{Code, Warning};
 use weave_tunnel::PathState;
 
@@ -16,38 +16,39 @@ const OFF_NETWORK_REMEDY: &str = "check that network on both hosts, and traffic 
                                   if it has moved to another interface, run `weave launch` again";
 
 impl PathSelector {
-    /// Returns each subject with its current warning, if any.
-    pub(crate) fn warnings(&self, now: Instant) -> [(&'static str, Option<Warning>); 3] {
+    /// Returns the warnings, each about one host.
+    pub(crate) fn warnings(&self, now: Instant) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+
         let has_stopped = |peer: &Peer| self.has_left(peer, now) && peer.path == PathState::Down;
-        let stopped = self.list(has_stopped).map(|hosts| {
-            let message =
-                format!("the chosen network does not reach {hosts}, so traffic has stopped");
-            Warning::new(Code::PATH_DOWN, message, OFF_NETWORK_REMEDY).outage()
-        });
+        for (host, place) in self.list(has_stopped) {
+            let message = format!(
+                "the chosen network does not reach {host} at {place}, so traffic has stopped"
+            );
+            let warning = Warning::new(Code::PATH_DOWN, message, OFF_NETWORK_REMEDY);
+            warnings.push(warning.about(host).outage());
+        }
 
         let takes_detour = |peer: &Peer| self.has_left(peer, now) && peer.path != PathState::Down;
-        let detour = self.list(takes_detour).map(|hosts| {
+        for (host, place) in self.list(takes_detour) {
             let message = format!(
-                "the chosen network does not reach {hosts}, so traffic is encrypted and takes \
-                 another path"
+                "the chosen network does not reach {host} at {place}, so traffic is encrypted and \
+                 takes another path"
             );
-            Warning::new(Code::PATH_OFF_NETWORK, message, OFF_NETWORK_REMEDY)
-        });
+            let warning = Warning::new(Code::PATH_OFF_NETWORK, message, OFF_NETWORK_REMEDY);
+            warnings.push(warning.about(host));
+        }
 
-        let flaps = |peer: &Peer| peer.failures.is_flapping(now);
-        let flapping = self.list(flaps).map(|hosts| {
-            let message =
-                format!("the path to {hosts} is flapping: it keeps failing and recovering");
+        for (host, place) in self.list(|peer| peer.failures.is_flapping(now)) {
+            let message = format!(
+                "the path to {host} at {place} is flapping: it keeps failing and recovering"
+            );
             let remedy = "look for an unstable link or VPN, or an overloaded host; `weave logs` \
                           has the times";
-            Warning::new(Code::PATH_LOSSY, message, remedy).symptom()
-        });
-
-        [
-            ("chosen network down", stopped),
-            ("chosen network left", detour),
-            ("flapping paths", flapping),
-        ]
+            let warning = Warning::new(Code::PATH_LOSSY, message, remedy);
+            warnings.push(warning.about(host).symptom());
+        }
+        warnings
     }
 
     /// Returns whether a peer's traffic can no longer use the chosen network.
@@ -70,8 +71,8 @@ impl PathSelector {
         }
     }
 
-    /// Lists the matching peers that share a segment with this host, if there are any.
-    fn list(&self, matches: impl Fn(&Peer) -> bool) -> Option<String> {
+    /// Returns the name and the address of each matching peer that shares a segment with this host.
+    fn list(&self, matches: impl Fn(&Peer) -> bool) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for (id, peer) in &self.peers {
             if let Some(address) = peer.chosen_address().or(peer.address)
@@ -89,14 +90,12 @@ impl PathSelector {
             }
         }
         if found.is_empty() {
-            return None;
+            return Vec::new();
         }
 
         let peers = self.peers.iter();
         let names = Nicknames::new(peers.map(|(id, peer)| (*id, peer.nickname.as_str())));
         let found = found.into_iter();
-        Some(short_list(found.map(|(id, place)| {
-            format!("{} at {place}", names.unique(id))
-        })))
+        found.map(|(id, place)| (names.unique(id), place)).collect()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 
 use super::queue::Queue;
-use super::turn::{LaneId, QUANTUM, SPARSE_BACKLOG, Turn};
+use super::turn::{LONE_QUANTUM, LaneId, QUANTUM, SHORT_QUANTUM, SPARSE_BACKLOG, Turn};
 use crate::packet::classifier::QueueId;
 
 /// Number of queues for which a lane keeps its capacity when it is empty.
@@ -128,7 +128,13 @@ impl<T, O: Outlet> Lane<T, O> {
 
     /// Adds the next queue of a class that [is ready](Self::is_ready) to `turn`, or finds that it
     /// is no longer sparse. Returns the number of items dropped.
-    pub(super) fn serve(&mut self, class: Class, turn: &mut Turn<T>, now: Instant) -> u64 {
+    pub(super) fn serve(
+        &mut self,
+        class: Class,
+        is_short: bool,
+        turn: &mut Turn<T>,
+        now: Instant,
+    ) -> u64 {
         // Two turns fit into a grant, so that the last one does not exceed it by much.
         let quantum = QUANTUM.min(self.granted / 2);
 
@@ -142,6 +148,7 @@ impl<T, O: Outlet> Lane<T, O> {
         };
         let id = line.pop_front().expect("the lane is ready");
         let lane_id = self.id();
+        let is_lone = self.queues.len() == 1;
         let queue = self.queues.get_mut(&id).expect("a waiting queue exists");
 
         // A flood of small frames starts like a sparse queue.
@@ -155,7 +162,16 @@ impl<T, O: Outlet> Lane<T, O> {
 
         let (backlog_before, cost_before) = (queue.backlog(), turn.cost);
         let dropped = queue.drop_late(quantum, is_overloaded, now);
-        queue.serve(quantum, turn);
+
+        // The receiver can merge only the messages of one turn.
+        let length = if is_short {
+            SHORT_QUANTUM
+        } else if is_lone && queue.next_cost() > SPARSE_BACKLOG {
+            LONE_QUANTUM
+        } else {
+            QUANTUM
+        };
+        queue.serve(length.min(self.granted / 2), turn);
         turn.queues.push((lane_id, id));
 
         let cost = turn.cost - cost_before;

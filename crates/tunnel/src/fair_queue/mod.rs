@@ -9,6 +9,7 @@
 //!
 //! Sizes are *costs*: an item's length in bytes plus an allowance for per-packet work.
 
+mod interactive;
 mod lane;
 mod queue;
 #[cfg(test)]
@@ -19,10 +20,11 @@ mod window;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
+use self::interactive::Interactive;
 pub(super) use self::lane::Outlet;
 use self::lane::{Class, Lane};
 use self::turn::LaneId;
-pub(super) use self::turn::{QUANTUM, Turn};
+pub(super) use self::turn::{LONE_QUANTUM, QUANTUM, SPARSE_BACKLOG, Turn};
 pub(super) use self::window::Window;
 use super::packet::classifier::QueueId;
 
@@ -38,6 +40,8 @@ pub(super) struct FairQueue<T, O> {
     lines: [VecDeque<LaneId>; 2],
     /// Cost served to sparse queues while a bulk queue was waiting.
     overtaken: usize,
+    /// For the lane without an outlet, and for all others.
+    interactive: [Interactive; 2],
     backlog: usize,
     dropped: u64,
 }
@@ -48,6 +52,7 @@ impl<T, O: Outlet> FairQueue<T, O> {
             lanes: BTreeMap::new(),
             lines: [VecDeque::new(), VecDeque::new()],
             overtaken: 0,
+            interactive: [Interactive::NONE; 2],
             backlog: 0,
             dropped: 0,
         }
@@ -64,6 +69,8 @@ impl<T, O: Outlet> FairQueue<T, O> {
         now: Instant,
     ) {
         let lane_id = outlet.as_ref().map(Outlet::id);
+        self.interactive[usize::from(lane_id.is_some())].observe(id, cost, now);
+
         let lane = self
             .lanes
             .entry(lane_id)
@@ -169,8 +176,9 @@ impl<T, O: Outlet> FairQueue<T, O> {
             .expect("only idle lanes are removed");
         lane.in_line[class as usize] = false;
 
+        let is_short = self.interactive[usize::from(lane_id.is_some())].is_active(now);
         let backlog_before = lane.backlog();
-        self.dropped += lane.serve(class, turn, now);
+        self.dropped += lane.serve(class, is_short, turn, now);
         self.backlog -= backlog_before - lane.backlog();
         update_lines(&mut self.lines, lane_id, lane);
     }
@@ -248,9 +256,32 @@ mod tests {
     fn bulk_queues_get_equal_shares_whatever_their_packet_size() {
         let now = Instant::now();
         let mut queue = queue_of(&[(1, FRAME, 32), (2, 1024, 2048)], now);
-        let served: Vec<_> = (0..10).flat_map(|_| run_turn(&mut queue, now)).collect();
+        let served: Vec<_> = (0..20).flat_map(|_| run_turn(&mut queue, now)).collect();
         let count = |id| served.iter().filter(|item| **item == id).count();
         assert_eq!([count(1) * FRAME, count(2) * 1024], [5 * QUANTUM; 2]);
+    }
+
+    #[test]
+    fn turns_are_short_only_while_another_flow_sends_small_frames() {
+        let now = Instant::now();
+        let mut queue = queue_of(&[(1, FRAME, 12), (1, 100, 1)], now);
+        assert_eq!(run_turn(&mut queue, now), [1; 4]);
+
+        queue.push(Some(Narrow), QueueId(2), 100, 2, now);
+        assert_eq!(run_turn(&mut queue, now), [2]);
+        assert_eq!(
+            run_turn(&mut queue, now).len(),
+            4,
+            "after an acknowledgement"
+        );
+
+        queue.push(None, QueueId(3), 100, 3, now);
+        assert_eq!(run_turn(&mut queue, now), [3]);
+        assert_eq!(run_turn(&mut queue, now), [1]);
+        assert_eq!(
+            run_turn(&mut queue, now + Duration::from_millis(60)),
+            [1; 4]
+        );
     }
 
     #[test]
@@ -295,12 +326,12 @@ mod tests {
             millis.iter().map(drops_after).collect::<Vec<_>>()
         };
 
-        let long = queue_of(&[(1, FRAME, 50)], start);
+        let long = queue_of(&[(1, FRAME, 64)], start);
         let drops = drops_at(long, &[0, 99, 100, 199, 200, 270, 271]);
         assert_eq!(drops, [0, 0, 1, 1, 2, 2, 3]);
 
         // A short queue stands once it has exceeded the target delay for an interval.
-        let short = queue_of(&[(1, FRAME, 7)], start);
+        let short = queue_of(&[(1, FRAME / 8, 56)], start);
         assert_eq!(drops_at(short, &[5, 6, 106]), [0, 0, 1]);
 
         // A worker that has waited for a CPU does not drop what it can send in two turns.

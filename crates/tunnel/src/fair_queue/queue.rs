@@ -54,6 +54,11 @@ impl<T> Queue<T> {
         self.backlog
     }
 
+    /// Returns the cost of the next item, or zero if there is none.
+    pub(super) fn next_cost(&self) -> usize {
+        self.entries.front().map_or(0, |entry| entry.cost)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

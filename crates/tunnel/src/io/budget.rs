@@ -3,7 +3,7 @@
 //! The kernel's queues are FIFOs, so a reader has to empty them faster than they fill, or every
 //! flow waits behind a flood. It must also stop at some point, or nothing is sent.
 
-use crate::fair_queue::QUANTUM;
+use crate::fair_queue::LONE_QUANTUM;
 
 /// Maximum number of reads in a batch. A turn sends about 80 full-size frames, and reading one
 /// takes a fraction of the time in which a container can produce it.
@@ -12,7 +12,7 @@ pub(super) const MAX_READS: usize = 512;
 const LARGE_READ: usize = 10 * 1024;
 /// Bytes of large reads after which a batch ends while the backlog is small. That is more than a
 /// turn sends, but lets a burst be processed before it has left the CPU's cache.
-pub(super) const MIN_BYTES: usize = QUANTUM * 5 / 3;
+pub(super) const MIN_BYTES: usize = LONE_QUANTUM * 9 / 8;
 
 /// The reads and bytes that remain in one batch.
 #[derive(Debug)]

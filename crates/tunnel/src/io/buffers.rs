@@ -6,20 +6,25 @@
 use std::mem;
 
 use parking_lot::Mutex;
-use weave_linux::memory;
+use weave_linux::{large_frames, memory};
 
-/// Capacity of a buffer in bytes: enough for a GRO message, or for a frame and its virtio-net
-/// header (tun's `gso_max_size` is 64 KiB).
+/// Capacity of a buffer in bytes: enough for a GRO message, or for an ordinary super-frame and its
+/// virtio-net header.
 pub(crate) const BUFFER_SIZE: usize = 64 * 1024 + 256;
-/// Number of freed buffers (1 MiB) that justifies trimming the heap.
-const RELEASE_THRESHOLD: usize = 16;
+/// The same for a large frame.
+pub(crate) const LARGE_BUFFER_SIZE: usize = large_frames::MAX_LEN + 256;
+/// Number of freed bytes that justifies trimming the heap.
+const RELEASE_THRESHOLD: usize = 1 << 20;
 
 /// Spare buffers, shared by all workers.
 #[derive(Debug, Default)]
-pub(crate) struct BufferPool(Mutex<Spare>);
+pub(crate) struct BufferPool {
+    ordinary: Mutex<Spare<BUFFER_SIZE>>,
+    large: Mutex<Spare<LARGE_BUFFER_SIZE>>,
+}
 
 #[derive(Debug, Default)]
-struct Spare {
+struct Spare<const SIZE: usize> {
     /// A stack, so that the next buffer is the most likely to be in the CPU's cache.
     buffers: Vec<Vec<u8>>,
     /// Number of buffers that have not been needed since the last trim.
@@ -29,40 +34,56 @@ struct Spare {
 impl BufferPool {
     /// Returns the contents of a read buffer, and leaves a buffer for the next read in its place.
     ///
-    /// Short contents are copied, so that the result occupies at most twice its length.
+    /// Short contents are copied, so that the result occupies at most four times its length.
     pub(crate) fn take(&self, buffer: &mut Vec<u8>) -> Vec<u8> {
         if buffer.len() < BUFFER_SIZE / 2 {
             return buffer.clone();
         }
+        if buffer.len() > BUFFER_SIZE {
+            return mem::replace(buffer, get(&self.large));
+        }
 
-        // If there is no spare buffer, allocate one after releasing the lock.
-        let spare = self.0.lock().pop();
-        let next = spare.unwrap_or_else(|| Vec::with_capacity(BUFFER_SIZE));
-        mem::replace(buffer, next)
+        let mut spare = get(&self.ordinary);
+        if buffer.capacity() < LARGE_BUFFER_SIZE {
+            return mem::replace(buffer, spare);
+        }
+        spare.clone_from(buffer);
+        spare
     }
 
-    /// Keeps a buffer for reuse if it has the full size.
+    /// Keeps a buffer for reuse if it has one of the full sizes.
     pub(crate) fn put(&self, buffer: Vec<u8>) {
-        if buffer.capacity() >= BUFFER_SIZE {
-            self.0.lock().buffers.push(buffer);
+        match buffer.capacity() {
+            BUFFER_SIZE => self.ordinary.lock().buffers.push(buffer),
+            LARGE_BUFFER_SIZE => self.large.lock().buffers.push(buffer),
+            _ => {}
         }
     }
 
     /// Frees the buffers that have not been needed since the last call.
     pub(crate) fn trim(&self) {
-        let mut spare = self.0.lock();
-        let unused = spare.unused;
-        spare.buffers.drain(..unused);
-        spare.unused = spare.buffers.len();
-        drop(spare);
-
-        if unused >= RELEASE_THRESHOLD {
+        let ordinary = self.ordinary.lock().trim();
+        let large = self.large.lock().trim();
+        if ordinary + large >= RELEASE_THRESHOLD {
             memory::release();
         }
     }
 }
 
-impl Spare {
+/// Returns a spare buffer, or else allocates one after releasing the lock.
+fn get<const SIZE: usize>(spare: &Mutex<Spare<SIZE>>) -> Vec<u8> {
+    let buffer = spare.lock().pop();
+    buffer.unwrap_or_else(|| Vec::with_capacity(SIZE))
+}
+
+impl<const SIZE: usize> Spare<SIZE> {
+    /// Returns the number of bytes freed.
+    fn trim(&mut self) -> usize {
+        let freed = self.buffers.drain(..self.unused).len();
+        self.unused = self.buffers.len();
+        freed * SIZE
+    }
+
     fn pop(&mut self) -> Option<Vec<u8>> {
         let buffer = self.buffers.pop();
         self.unused = self.unused.min(self.buffers.len());
@@ -81,8 +102,8 @@ mod tests {
         pool.trim();
         pool.put(pool.take(&mut vec![0; BUFFER_SIZE]));
         pool.trim();
-        assert_eq!(pool.0.lock().buffers.len(), 1);
+        assert_eq!(pool.ordinary.lock().buffers.len(), 1);
         pool.trim();
-        assert_eq!(pool.0.lock().buffers.len(), 0);
+        assert_eq!(pool.ordinary.lock().buffers.len(), 0);
     }
 }

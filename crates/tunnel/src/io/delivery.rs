@@ -1,11 +1,14 @@
-//! Opens and coalesces received packets, and writes the frames to the TAP devices.
+//! Opens and coalesces received packets, and writes the frames to the taps.
 
 use std::io::IoSlice;
+
+use weave_common::types::Mac;
+use weave_linux::tap;
 
 use super::job::{Job, Packets};
 use crate::packet::gro::{Coalescer, FrameSink};
 use crate::packet::wire::{BodyHeader, HEADER, body_range};
-use crate::path::table::Table;
+use crate::path::table::{Segment, Table};
 use crate::stats::{DropReason, Drops};
 
 /// Delivers the received packets among `jobs`, in order.
@@ -71,31 +74,38 @@ pub(super) fn open_sealed(table: &Table, drops: &Drops, job: &mut Packets) {
     counters.received.count(opened, bytes);
 }
 
-/// Delivers frames to the TAP device of their segment.
+/// Delivers frames to the tap of their segment.
 struct TapSink<'a> {
     table: &'a Table,
     drops: &'a Drops,
 }
 
+impl TapSink<'_> {
+    fn segment(&self, vni: u32) -> Option<&Segment> {
+        Some(&self.table.segments[*self.table.vnis.get(&vni)?])
+    }
+}
+
 impl FrameSink for TapSink<'_> {
     fn supports_udp_gso(&self) -> bool {
-        // Support depends on the kernel, so one device speaks for all.
-        self.table
-            .segments
-            .first()
-            .is_some_and(|segment| segment.tap.offloads().udp)
+        tap::supports_udp_gso()
     }
 
-    fn deliver(&mut self, vni: u32, pieces: &[IoSlice<'_>]) {
-        let Some(&index) = self.table.vnis.get(&vni) else {
-            self.drops.count(DropReason::NoSegment);
-            return;
-        };
+    fn accepts_large_frames(&self, vni: u32, destination: Mac) -> bool {
+        let segment = self.segment(vni);
+        segment.is_some_and(|segment| segment.large_receivers.contains(&destination))
+    }
 
-        let tap = &self.table.segments[index].tap;
-        if tap.write(pieces).is_err() {
-            self.drops.count(DropReason::DeviceFailed);
-        }
+    fn deliver(&mut self, vni: u32, pieces: &[IoSlice<'_>]) -> bool {
+        let segment = self.segment(vni);
+        segment.is_some_and(|segment| segment.tap.write(pieces).is_ok())
+    }
+
+    fn undelivered(&mut self, vni: u32) {
+        self.drops.count(match self.segment(vni) {
+            Some(_) => DropReason::DeviceFailed,
+            None => DropReason::NoSegment,
+        });
     }
 
     fn malformed(&mut self) {

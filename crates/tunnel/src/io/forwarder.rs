@@ -9,7 +9,7 @@ use weave_linux::tap::{Gso, VNET_HEADER, VnetHeader};
 use super::job::{Frame, Job, Queued};
 use crate::packet::classifier::QueueId;
 use crate::packet::frame::complete_checksum;
-use crate::packet::gso;
+use crate::packet::gso::{self, Part};
 use crate::path::table::{PeerEntry, Table};
 use crate::stats::{DropReason, Drops};
 
@@ -32,6 +32,7 @@ impl Forwarder<'_> {
             vni: self.vni,
             vnet,
             buffer: Arc::new(buffer),
+            part: Part::WHOLE,
         };
 
         let forwarding = self.forwarding;
@@ -85,7 +86,12 @@ fn push(peer: &PeerEntry, queue: QueueId, frame: &Frame, jobs: &mut Vec<Queued>)
     // A whole super-frame would occupy a link of 20 Mb/s for 26 ms, and dropping it would cost
     // dozens of packets.
     let Some(pieces) = gso::split(frame.bytes(), &frame.vnet, peer.max_burst()) else {
-        push_frame(frame.clone());
+        for part in Part::all(frame.bytes().len()) {
+            push_frame(Frame {
+                part,
+                ..frame.clone()
+            });
+        }
         return;
     };
     for (vnet, buffer) in pieces {
@@ -93,11 +99,12 @@ fn push(peer: &PeerEntry, queue: QueueId, frame: &Frame, jobs: &mut Vec<Queued>)
             vni: frame.vni,
             vnet,
             buffer: Arc::new(buffer),
+            part: Part::WHOLE,
         });
     }
 }
 
-/// Returns the virtio-net header and the destination of what was read from a TAP device.
+/// Returns the virtio-net header and the destination of what was read from a tap.
 fn parse(buffer: &mut [u8]) -> Option<(VnetHeader, Mac)> {
     let (header, frame) = buffer.split_first_chunk_mut::<VNET_HEADER>()?;
     let mut vnet = VnetHeader::decode(header)?;

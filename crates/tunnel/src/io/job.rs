@@ -18,6 +18,7 @@ use weave_linux::tap::{VNET_HEADER, VnetHeader};
 
 use super::outlet::Outlet;
 use crate::packet::classifier::QueueId;
+use crate::packet::gso::Part;
 use crate::packet::wire::BodyHeader;
 
 /// Cost of handling a frame regardless of its length, in bytes. It also covers a job's memory
@@ -46,7 +47,7 @@ impl Queued {
 /// An item in a queue.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// A local frame to send. A flooded frame has one job for each peer.
+    /// A local frame to send. It has one job for each part, and for each peer if it is flooded.
     Send { to: PeerId, frame: Frame },
     /// Datagrams to pass on. All but the last are `datagram_size` bytes long.
     Relay {
@@ -58,13 +59,15 @@ pub(crate) enum Job {
     Deliver(Packets),
 }
 
-/// A frame from a TAP device. Clones share the buffer.
+/// A frame from a tap. Clones share the buffer.
 #[derive(Debug, Clone)]
 pub(crate) struct Frame {
     pub(crate) vni: u32,
     pub(crate) vnet: VnetHeader,
     /// The frame, after [`VNET_HEADER`] bytes that are no longer needed.
     pub(crate) buffer: Arc<Vec<u8>>,
+    /// The part of the frame that is to be sent.
+    pub(crate) part: Part,
 }
 
 impl Frame {
@@ -96,7 +99,7 @@ impl Job {
     /// Returns the job's cost for the purposes of fair queueing.
     pub(crate) fn cost(&self) -> usize {
         match self {
-            Self::Send { frame, .. } => frame.buffer.len() + FRAME_COST,
+            Self::Send { frame, .. } => frame.buffer.len() / frame.part.count + FRAME_COST,
             Self::Relay { buffer, .. } => buffer.len() + FRAME_COST,
             Self::Deliver(job) => {
                 // Each opened packet starts a frame. The sealed ones are merged into the frame

@@ -12,6 +12,7 @@ use weave_common::types::PeerId;
 use weave_linux::tap::{Gso, VnetHeader};
 use weave_linux::udp::{SendFailure, Transmit};
 
+use super::job::Frame;
 use super::shared::Shared;
 use crate::crypto::seal::SendKey;
 use crate::events::Event;
@@ -63,17 +64,13 @@ impl Outbox {
     }
 
     /// Queues a frame for one peer. It may not be sent until [`flush`](Self::flush) is called.
-    pub(super) fn push(
-        &mut self,
-        table: &Table,
-        segment: usize,
-        slot: Slot,
-        frame: &[u8],
-        vnet: &VnetHeader,
-    ) {
+    pub(super) fn push(&mut self, table: &Table, segment: usize, slot: Slot, frame: &Frame) {
         let Some(to) = Destination::new(table, segment, slot) else {
             return;
         };
+        let vnet = &frame.vnet;
+        let part = frame.part;
+        let frame = frame.bytes();
         let plan = Plan::new(frame, vnet, to.max_frame());
 
         if let Plan::Whole {
@@ -90,11 +87,13 @@ impl Outbox {
         self.flush_packer_of(table, slot);
 
         match plan {
+            Plan::Chunks(chunks) => self.send_chunks(&to, frame, &chunks.of_part(part)),
+            // The other plans deal with the whole frame at once.
+            _ if part.index > 0 => {}
             Plan::Whole {
                 csum_start,
                 csum_offset,
             } => self.send_whole(&to, frame, csum_start, csum_offset),
-            Plan::Chunks(chunks) => self.send_chunks(&to, frame, &chunks),
             Plan::TooLarge => {
                 self.send_oversized(&to, frame, vnet);
             }
@@ -217,16 +216,16 @@ impl Outbox {
         self.send_body(to, &header, frame);
     }
 
-    /// Sends a super-frame as one packet per chunk.
+    /// Sends a super-frame, or a part of one, as one packet per chunk.
     fn send_chunks(&mut self, to: &Destination<'_>, frame: &[u8], chunks: &Chunks) {
-        let total = chunks.count();
+        let indexes = chunks.indexes();
         let vni = to.vni();
         let mut bytes = 0;
 
-        for start in (0..total).step_by(MAX_PER_FRAME) {
+        for start in indexes.clone().step_by(MAX_PER_FRAME) {
             // The receiver recognises the chunks of a frame by their consecutive counters. Other
             // workers use the same key, so the whole range is reserved at once.
-            let group = start..total.min(start + MAX_PER_FRAME);
+            let group = start..indexes.end.min(start + MAX_PER_FRAME);
             let Some(first) = to.reserve_counters(group.len() as u64) else {
                 return;
             };
@@ -239,7 +238,7 @@ impl Outbox {
             }
         }
 
-        to.counters.sent.count(total as u64, bytes as u64);
+        to.counters.sent.count(indexes.len() as u64, bytes as u64);
     }
 
     /// Handles each datagram of a UDP super-frame as an oversized frame.

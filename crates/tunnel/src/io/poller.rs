@@ -18,7 +18,7 @@ pub(crate) enum Interest {
     Write,
 }
 
-/// A level-triggered epoll set of the UDP socket, the TAP devices and the outlets that are full.
+/// A level-triggered epoll set of the UDP socket, the taps and the outlets that are full.
 #[derive(Debug)]
 pub(crate) struct Poller {
     epoll: Epoll,
@@ -26,7 +26,7 @@ pub(crate) struct Poller {
 }
 
 impl Poller {
-    /// Creates a set without TAP devices.
+    /// Creates a set without taps.
     pub(crate) fn new(socket: &UdpSocket) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let stop = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
@@ -51,16 +51,16 @@ impl Poller {
         ready.extend(events[..count].iter().map(|event| event.data() as RawFd));
     }
 
-    /// Adds a TAP to the set.
+    /// Adds a tap to the set.
     pub(crate) fn add(&self, tap: &Tap) {
         if let Err(error) = self.watch(tap, Interest::Read) {
-            tracing::warn!(tap = tap.name(), %error, "cannot watch a TAP device");
+            tracing::warn!(tap = tap.name(), %error, "cannot watch a tap");
         }
     }
 
-    /// Removes a TAP from the set.
+    /// Removes a tap from the set.
     pub(crate) fn remove(&self, tap: &Tap) {
-        // The TAP may have been removed already when its device disappeared.
+        // Adding it may have failed.
         let _ = self.unwatch(tap);
     }
 

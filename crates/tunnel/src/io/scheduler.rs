@@ -167,8 +167,8 @@ mod tests {
     #[test]
     fn worker_blocks_on_input_only_once_the_backlog_is_gone() {
         let scheduler = Scheduler::new();
-        push(&scheduler, 1, SUPER_FRAME, 3);
-        assert_eq!(run_turn(&scheduler), (2, Next::Poll));
+        push(&scheduler, 1, SUPER_FRAME, 5);
+        assert_eq!(run_turn(&scheduler), (4, Next::Poll));
         assert_eq!(run_turn(&scheduler), (1, Next::Wait));
 
         scheduler.resign();

@@ -45,7 +45,7 @@ impl Shared {
     }
 
     /// Returns the latest table. Do not hold it while blocking, because it keeps retired keys and
-    /// removed TAP devices alive.
+    /// removed taps alive.
     pub(crate) fn table(&self) -> Arc<Table> {
         self.table.lock().clone()
     }
@@ -53,11 +53,11 @@ impl Shared {
     /// Replaces the table with one that has the same segments.
     pub(crate) fn publish(&self, table: Table) {
         let previous = std::mem::replace(&mut *self.table.lock(), Arc::new(table));
-        // Closing a TAP device is slow, so it must not happen under the lock.
+        // Closing a tap is slow, so it must not happen under the lock.
         drop(previous);
     }
 
-    /// Replaces the table's segments, and makes the workers read from their TAP devices.
+    /// Replaces the table's segments, and makes the workers read from their taps.
     pub(crate) fn publish_segments(&self, segments: Vec<Segment>) {
         let previous = self.table();
         let next = previous.with_segments(segments);
@@ -96,7 +96,7 @@ impl Shared {
     }
 }
 
-/// Returns the TAP devices that `table` has and `other` does not.
+/// Returns the taps that `table` has and `other` does not.
 fn taps_only_in(table: &Table, other: &Table) -> Vec<Arc<Tap>> {
     table
         .segments

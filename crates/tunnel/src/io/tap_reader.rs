@@ -1,11 +1,11 @@
-//! Reads frames from the TAP devices and sorts them into queues.
+//! Reads frames from the taps and sorts them into queues.
 
 use std::io::{self, ErrorKind};
 
 use weave_linux::tap::{Tap, VNET_HEADER};
 
 use super::budget::Budget;
-use super::buffers::{BUFFER_SIZE, BufferPool};
+use super::buffers::{BufferPool, LARGE_BUFFER_SIZE};
 use super::forwarder::Forwarder;
 use super::job::Queued;
 use super::shared::Shared;
@@ -16,7 +16,7 @@ use crate::stats::DropReason;
 /// Number of jobs after which a batch ends. Flooding or splitting makes many jobs of one frame.
 const MAX_JOBS: usize = 2048;
 
-/// The reading side of all TAP devices. One worker at a time uses it, which fixes the order of each
+/// The reading side of all taps. One worker at a time uses it, which fixes the order of each
 /// queue's frames.
 pub(crate) struct TapReader {
     classifier: Classifier,
@@ -32,7 +32,7 @@ impl TapReader {
     pub(crate) fn new() -> Self {
         Self {
             classifier: Classifier::new(),
-            buffer: Vec::with_capacity(BUFFER_SIZE),
+            buffer: Vec::with_capacity(LARGE_BUFFER_SIZE),
             jobs: Vec::new(),
             backlog: 0,
             lost: 0,
@@ -76,15 +76,8 @@ impl TapReader {
     }
 
     fn handle_error(&mut self, shared: &Shared, tap: &Tap, error: &io::Error) {
-        if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) {
-            return;
-        }
-
-        // A deleted device stays readable, and the workers would spin on it.
-        let name = tap.name();
-        if !tap.is_attached() {
-            tracing::warn!(tap = name, %error, "cannot read from TAP device; it is gone");
-            shared.poller.remove(tap);
+        use ErrorKind::{Interrupted, NetworkDown, WouldBlock};
+        if matches!(error.kind(), WouldBlock | Interrupted | NetworkDown) {
             return;
         }
 
@@ -93,7 +86,7 @@ impl TapReader {
         self.lost += 1;
         if self.lost.is_power_of_two() {
             let lost = self.lost;
-            tracing::warn!(tap = name, %error, lost, "cannot read a frame from TAP device");
+            tracing::warn!(tap = tap.name(), %error, lost, "cannot read a frame from tap");
         }
     }
 }
@@ -205,7 +198,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn only_a_deleted_device_is_no_longer_polled() {
+    fn a_deleted_device_does_not_stay_readable() {
         let namespace = NetNs::anonymous().unwrap();
         let tap = Tap::open("tap0", &namespace).unwrap();
         let mut netlink = Netlink::open(&namespace).unwrap();
@@ -221,18 +214,22 @@ mod tests {
         };
 
         let mut reader = TapReader::new();
-        reader.handle_error(&shared, &tap, &ErrorKind::InvalidInput.into());
+        while is_ready() {
+            let _ = tap.read(&mut reader.buffer);
+        }
         let sender = PacketSocket::open(&namespace).unwrap();
         let polled = (0..3000).any(|_| {
             sender.send(index, &[0xff; 60]).unwrap();
             std::thread::sleep(std::time::Duration::from_millis(10));
             is_ready()
         });
-        assert!(polled);
+        assert!(polled && tap.is_attached());
 
         netlink.delete_link("tap0").unwrap();
+        assert!(!tap.is_attached());
         let error = tap.read(&mut reader.buffer).unwrap_err();
-        reader.handle_error(&shared, &tap, &error);
+        assert_eq!(error.kind(), ErrorKind::NetworkDown);
+        while tap.read(&mut reader.buffer).is_ok() {}
         assert!(!is_ready());
     }
 }

@@ -60,6 +60,7 @@ pub(super) fn job(queue: u64, len: usize) -> Queued {
         vni: VNI,
         vnet: VnetHeader::default(),
         buffer: Arc::new(vec![0; len]),
+        part: crate::packet::gso::Part::WHOLE,
     };
     Queued {
         outlet: None,

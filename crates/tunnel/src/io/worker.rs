@@ -3,11 +3,14 @@
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use weave_common::types::PeerId;
 use weave_linux::time_slice;
 
+use super::busy_poll::{BusyPoll, POLL_TIME};
 use super::delivery::deliver;
 use super::job::Job;
 use super::outbox::Outbox;
@@ -15,7 +18,7 @@ use super::scheduler::Next;
 use super::shared::Shared;
 use super::socket_reader::SocketReader;
 use super::tap_reader::TapReader;
-use crate::fair_queue::Turn;
+use crate::fair_queue::{SPARSE_BACKLOG, Turn};
 use crate::stats::DropReason;
 
 /// The readers, which the workers take turns to use.
@@ -42,6 +45,7 @@ pub(crate) struct Worker {
     turn: Turn<Job>,
     /// The descriptors that the last poll found ready.
     ready: Vec<RawFd>,
+    busy_poll: BusyPoll,
 }
 
 impl Worker {
@@ -52,6 +56,7 @@ impl Worker {
             readers,
             turn: Turn::new(),
             ready: Vec::new(),
+            busy_poll: BusyPoll::default(),
         }
     }
 
@@ -65,6 +70,9 @@ impl Worker {
     fn step(&mut self) -> ControlFlow<()> {
         let shared = &*self.shared;
         let next = shared.scheduler.run_turn(&mut self.turn, |jobs| {
+            if jobs.iter().map(Job::cost).sum::<usize>() > SPARSE_BACKLOG {
+                self.busy_poll.reset();
+            }
             serve(shared, &mut self.outbox, jobs);
         });
         let is_leader = match next {
@@ -75,15 +83,35 @@ impl Worker {
 
         // Read even if there is a backlog. The kernel's queues are FIFOs, so a small frame can only
         // overtake a bulk transfer once it is in the scheduler.
-        shared.poller.poll(is_leader, &mut self.ready);
         if is_leader {
-            shared.scheduler.resign();
+            self.wait();
+            self.shared.scheduler.resign();
+        } else {
+            shared.poller.poll(false, &mut self.ready);
         }
         for descriptor in &self.ready {
             self.handle(*descriptor, is_leader);
         }
 
         ControlFlow::Continue(())
+    }
+
+    /// Waits until a descriptor is ready.
+    fn wait(&mut self) {
+        let start = Instant::now();
+        self.ready.clear();
+
+        while self.busy_poll.is_worthwhile() && self.ready.is_empty() && start.elapsed() < POLL_TIME
+        {
+            // The thread that is to respond may be waiting for this processor.
+            thread::yield_now();
+            self.shared.poller.poll(false, &mut self.ready);
+        }
+        if self.ready.is_empty() {
+            self.shared.poller.poll(true, &mut self.ready);
+        }
+
+        self.busy_poll.handle_wait(start.elapsed());
     }
 
     fn handle(&self, descriptor: RawFd, idle: bool) {
@@ -97,7 +125,7 @@ impl Worker {
 
         let table = shared.table();
         let Some(&index) = table.taps.get(&descriptor) else {
-            // This ignores the stop signal, and a TAP device that has just been removed.
+            // This ignores the stop signal, and a tap that has just been removed.
             shared.scheduler.resume(descriptor);
             return;
         };
@@ -116,7 +144,7 @@ fn serve(shared: &Shared, outbox: &mut Outbox, jobs: &mut Vec<Job>) {
         match job {
             Job::Send { to, frame } => match (table.vnis.get(&frame.vni), table.slots.get(to)) {
                 (Some(&segment), Some(&slot)) => {
-                    outbox.push(&table, segment, slot, frame.bytes(), &frame.vnet);
+                    outbox.push(&table, segment, slot, frame);
                 }
                 (None, _) => shared.drops.count(DropReason::NoSegment),
                 (_, None) => shared.drops.count(DropReason::NoSession),
@@ -151,8 +179,6 @@ fn acquire<T>(reader: &Mutex<T>, idle: bool) -> Option<MutexGuard<'_, T>> {
 
 #[cfg(test)]
 mod tests {
-    use std::thread;
-
     use weave_linux::tap::Gso;
 
     use super::*;
@@ -163,7 +189,7 @@ mod tests {
     /// Returns a worker with a backlog of super-frames in one queue, and a peer's key.
     fn busy_worker() -> (Worker, SendKey) {
         let (shared, key, _) = testing::tunnel();
-        let mut jobs = (0..8).map(|_| job(1, SUPER_FRAME)).collect();
+        let mut jobs = (0..16).map(|_| job(1, SUPER_FRAME)).collect();
         shared.scheduler.push(&mut jobs);
         (Worker::new(shared, Arc::new(Readers::new(ME))), key)
     }
@@ -195,8 +221,9 @@ mod tests {
         let (mut worker, key) = busy_worker();
         send_small_frame(&worker.shared, &key);
 
+        // The turn after the small frame is a short one, unless the test has stalled meanwhile.
         let served = [(); 3].map(|()| step(&mut worker));
-        assert_eq!(served, [2, 1, 2]);
+        assert!(matches!(served, [4, 1, 1 | 4]), "{served:?}");
     }
 
     #[test]
@@ -206,11 +233,11 @@ mod tests {
 
         let readers = worker.readers.clone();
         let in_use = readers.socket.lock();
-        assert_eq!(step(&mut worker), 2);
+        assert_eq!(step(&mut worker), 4);
         drop(in_use);
 
         // The frame is still on the socket, and is read after the next turn.
-        assert_eq!(step(&mut worker), 2);
+        assert_eq!(step(&mut worker), 4);
         assert_eq!(step(&mut worker), 1);
     }
 

@@ -46,12 +46,16 @@ pub(super) mod tcp {
     pub(crate) const HEADER: usize = 20;
 
     pub(crate) const SEQUENCE: usize = 4;
+    pub(crate) const ACKNOWLEDGEMENT: usize = 8;
     pub(crate) const DATA_OFFSET: usize = 12;
     pub(crate) const FLAGS: usize = 13;
+    pub(crate) const WINDOW: usize = 14;
     pub(crate) const CHECKSUM: usize = 16;
+    pub(crate) const URGENT_POINTER: usize = 18;
 
     pub(crate) const FIN: u8 = 0x01;
     pub(crate) const PSH: u8 = 0x08;
+    pub(crate) const ACK: u8 = 0x10;
     pub(crate) const CWR: u8 = 0x80;
 }
 

@@ -163,7 +163,9 @@ impl Layout {
     pub fn set_len(&self, headers: &mut [u8], len: usize) {
         match self.version {
             Version::V4 => {
-                put(headers, self.l3 + ipv4::TOTAL_LENGTH, len as u16);
+                // A large frame has a length of zero.
+                let len = u16::try_from(len).unwrap_or(0);
+                put(headers, self.l3 + ipv4::TOTAL_LENGTH, len);
                 self.update_ip_checksum(headers);
             }
             Version::V6 => {

@@ -2,10 +2,16 @@
 //!
 //! The body header identifies the frame that each chunk came from, and a frame's chunks are sent
 //! consecutively. No state is therefore kept beyond one batch, and only headers are copied.
+//!
+//! For a container that accepts [large frames](large_frames), consecutive super-frames of a TCP
+//! connection are merged as well. It then sends far fewer acknowledgements.
 
 use std::io::IoSlice;
+use std::mem;
 use std::ops::Range;
 
+use weave_common::types::Mac;
+use weave_linux::large_frames;
 use weave_linux::tap::{Gso, VNET_HEADER, VnetHeader};
 
 use super::fields::{PORTS, ipv4, ipv6, tcp, udp};
@@ -16,12 +22,20 @@ use super::wire::{BodyHeader, BodyKind, Record};
 /// Maximum size of a coalesced frame in bytes, so that its lengths fit into 16-bit fields.
 const MAX_FRAME: usize = 65_535;
 
+/// Maximum number of chunks in a large frame. One write takes at most 1,024 pieces.
+const MAX_PER_LARGE_FRAME: usize = 512;
+
 /// Destination for the frames produced by a [`Coalescer`].
 pub(crate) trait FrameSink {
-    /// Returns `true` if the TAP device accepts UDP super-frames.
+    /// Returns `true` if the tap accepts UDP super-frames.
     fn supports_udp_gso(&self) -> bool;
-    /// Delivers one frame to the segment `vni`. `pieces` starts with the virtio-net header.
-    fn deliver(&mut self, vni: u32, pieces: &[IoSlice<'_>]);
+    /// Returns `true` if a container on the segment `vni` accepts frames of more than 64 KiB.
+    fn accepts_large_frames(&self, vni: u32, destination: Mac) -> bool;
+    /// Delivers one frame to the segment `vni`, and returns whether that has worked. `pieces`
+    /// starts with the virtio-net header.
+    fn deliver(&mut self, vni: u32, pieces: &[IoSlice<'_>]) -> bool;
+    /// Reports a frame that is dropped because it could not be delivered.
+    fn undelivered(&mut self, vni: u32);
     /// Reports a malformed packet.
     fn malformed(&mut self);
 }
@@ -29,11 +43,14 @@ pub(crate) trait FrameSink {
 /// Merges consecutive chunks into super-frames.
 pub(crate) struct Coalescer<'a> {
     run: Option<Run<'a>>,
-    /// The payloads of the run's chunks.
-    payloads: [IoSlice<'a>; MAX_PER_FRAME],
+    /// The run's chunks.
+    chunks: Vec<Chunk<'a>>,
+    /// Set once a large frame could not be delivered.
+    avoids_large_frames: bool,
 }
 
 /// A TCP or UDP frame that may be merged with its neighbours.
+#[derive(Clone, Copy)]
 struct Chunk<'a> {
     origin: Origin,
     vni: u32,
@@ -45,7 +62,7 @@ struct Chunk<'a> {
 
 /// Consecutive chunks that will be delivered as one frame.
 struct Run<'a> {
-    /// Every chunk except the last must have the same payload length as this one.
+    /// No other chunk has a longer payload.
     first: Chunk<'a>,
     /// The origin that the next chunk must have.
     next: Origin,
@@ -54,8 +71,9 @@ struct Run<'a> {
     bytes: usize,
     /// The FIN and PSH flags of later chunks, which the merged frame inherits.
     tcp_flags: u8,
-    /// Set after a shorter chunk, which ends the run.
+    /// Set after a shorter chunk, which ends the run unless it `may_be_large`.
     closed: bool,
+    may_be_large: bool,
 }
 
 /// Determines which chunks may be merged.
@@ -75,7 +93,8 @@ impl<'a> Coalescer<'a> {
     pub(crate) fn new() -> Self {
         Self {
             run: None,
-            payloads: [IoSlice::new(&[]); MAX_PER_FRAME],
+            chunks: Vec::new(),
+            avoids_large_frames: false,
         }
     }
 
@@ -130,10 +149,22 @@ impl<'a> Coalescer<'a> {
         vnet.copy_from_slice(&run.vnet_header().encode());
 
         // The payloads stay where they are, and the kernel gathers them.
-        let mut pieces = [IoSlice::new(&[]); MAX_PER_FRAME + 1];
-        pieces[0] = IoSlice::new(prefix);
-        pieces[1..=run.count].copy_from_slice(&self.payloads[..run.count]);
-        sink.deliver(run.first.vni, &pieces[..=run.count]);
+        let mut pieces = vec![IoSlice::new(prefix)];
+        pieces.extend(self.chunks.iter().map(|chunk| IoSlice::new(chunk.payload)));
+        if sink.deliver(run.first.vni, &pieces) {
+            return;
+        }
+        if run.frame_len() <= MAX_FRAME {
+            sink.undelivered(run.first.vni);
+            return;
+        }
+
+        // A large frame needs contiguous pages, which a host with fragmented memory may lack.
+        self.avoids_large_frames = true;
+        for chunk in mem::take(&mut self.chunks) {
+            self.add(chunk, sink);
+        }
+        self.flush(sink);
     }
 
     /// Adds a chunk of a super-frame of the type `gso`.
@@ -187,14 +218,16 @@ impl<'a> Coalescer<'a> {
         if let Some(run) = &mut self.run
             && run.can_append(&chunk)
         {
-            self.payloads[run.count] = IoSlice::new(chunk.payload);
             run.append(&chunk);
+            self.chunks.push(chunk);
             return;
         }
 
         self.flush(sink);
-        self.payloads[0] = IoSlice::new(chunk.payload);
-        self.run = Some(Run::new(chunk));
+        let may_be_large = !self.avoids_large_frames && chunk.may_start_large_frame(sink);
+        self.chunks.clear();
+        self.chunks.push(chunk);
+        self.run = Some(Run::new(chunk, may_be_large));
     }
 }
 
@@ -238,8 +271,17 @@ impl<'a> Chunk<'a> {
         Some(chunk)
     }
 
-    /// Returns `true` if the headers of two UDP frames with the same layout differ only in their
-    /// per-packet fields.
+    fn may_start_large_frame(&self, sink: &impl FrameSink) -> bool {
+        let Some(&destination) = self.headers.first_chunk() else {
+            return false;
+        };
+        self.layout.protocol == TCP
+            && self.layout.version == Version::V4
+            && sink.accepts_large_frames(self.vni, Mac::new(destination))
+    }
+
+    /// Returns `true` if the headers of two frames with the same layout differ only in their
+    /// per-packet fields, up to their ports.
     fn has_same_headers(&self, other: &Self) -> bool {
         let Layout { l3, l4, .. } = self.layout;
         let same = |range: Range<usize>| self.headers[range.clone()] == other.headers[range];
@@ -270,20 +312,21 @@ impl Origin {
 }
 
 impl<'a> Run<'a> {
-    fn new(first: Chunk<'a>) -> Self {
+    fn new(first: Chunk<'a>, may_be_large: bool) -> Self {
         Self {
             next: first.origin.next(),
             count: 1,
             bytes: first.payload.len(),
             tcp_flags: 0,
             closed: false,
+            may_be_large,
             first,
         }
     }
 
     fn can_append(&self, chunk: &Chunk<'a>) -> bool {
         let first = &self.first;
-        if self.closed || chunk.origin != self.next || chunk.vni != first.vni {
+        if chunk.vni != first.vni {
             return false;
         }
         if chunk.layout != first.layout || chunk.headers.len() != first.headers.len() {
@@ -295,6 +338,16 @@ impl<'a> Run<'a> {
         if len == 0 || len > first.payload.len() {
             return false;
         }
+
+        if self.may_be_large {
+            let fits =
+                self.count < MAX_PER_LARGE_FRAME && self.frame_len() + len <= large_frames::MAX_LEN;
+            return fits && (chunk.origin == self.next || self.is_continued_by(chunk));
+        }
+
+        if self.closed || chunk.origin != self.next {
+            return false;
+        }
         if self.count >= MAX_PER_FRAME || self.frame_len() + len > MAX_FRAME {
             return false;
         }
@@ -304,6 +357,27 @@ impl<'a> Run<'a> {
             Origin::SuperFrame { .. } => true,
             Origin::Packed => first.has_same_headers(chunk),
         }
+    }
+
+    /// Returns `true` if a chunk of another super-frame has the next bytes of this TCP connection,
+    /// and says nothing else that is new. The kernel's GRO has the same rules.
+    fn is_continued_by(&self, chunk: &Chunk<'a>) -> bool {
+        let l4 = self.first.layout.l4;
+        let (ours, theirs) = (&self.first.headers[l4..], &chunk.headers[l4..]);
+        let same = |range: Range<usize>| ours[range.clone()] == theirs[range];
+        let sequence = |header: &[u8]| {
+            let field = header[tcp::SEQUENCE..].first_chunk();
+            u32::from_be_bytes(*field.expect("`Layout::payload` has checked the header's length"))
+        };
+        let is_plain = |flags: u8| flags & !tcp::PSH == tcp::ACK;
+
+        self.first.has_same_headers(chunk)
+            && sequence(ours).wrapping_add(self.bytes as u32) == sequence(theirs)
+            && is_plain(ours[tcp::FLAGS] | self.tcp_flags)
+            && is_plain(theirs[tcp::FLAGS])
+            && same(tcp::ACKNOWLEDGEMENT..tcp::FLAGS)
+            && same(tcp::WINDOW..tcp::CHECKSUM)
+            && same(tcp::URGENT_POINTER..ours.len())
     }
 
     fn append(&mut self, chunk: &Chunk<'_>) {
@@ -392,7 +466,9 @@ fn deliver_whole(
         csum_offset: csum_offset.into(),
         ..VnetHeader::default()
     };
-    sink.deliver(vni, &[IoSlice::new(&vnet.encode()), IoSlice::new(frame)]);
+    if !sink.deliver(vni, &[IoSlice::new(&vnet.encode()), IoSlice::new(frame)]) {
+        sink.undelivered(vni);
+    }
 }
 
 #[cfg(test)]
@@ -409,6 +485,9 @@ mod tests {
         delivered: Vec<(VnetHeader, Vec<u8>)>,
         malformed: usize,
         without_udp: bool,
+        accepts_large: bool,
+        /// Makes the delivery of large frames fail.
+        is_fragmented: bool,
     }
 
     impl FrameSink for Frames {
@@ -416,11 +495,23 @@ mod tests {
             !self.without_udp
         }
 
-        fn deliver(&mut self, _vni: u32, pieces: &[IoSlice<'_>]) {
+        fn accepts_large_frames(&self, _vni: u32, _destination: Mac) -> bool {
+            self.accepts_large
+        }
+
+        fn deliver(&mut self, _vni: u32, pieces: &[IoSlice<'_>]) -> bool {
             let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.to_vec()).collect();
             let (vnet, frame) = bytes.split_first_chunk().unwrap();
+            if self.is_fragmented && frame.len() > MAX_FRAME {
+                return false;
+            }
             self.delivered
                 .push((VnetHeader::decode(vnet).unwrap(), frame.to_vec()));
+            true
+        }
+
+        fn undelivered(&mut self, _vni: u32) {
+            panic!("a frame was dropped");
         }
 
         fn malformed(&mut self) {
@@ -569,6 +660,78 @@ mod tests {
             &mut sink,
         );
         assert_eq!(sink.delivered.len(), 4);
+    }
+
+    /// Returns the chunks of three consecutive super-frames, after `change` has edited the last.
+    fn stream(version: Version, change: impl Fn(&mut [u8])) -> Vec<(u64, BodyHeader, Vec<u8>)> {
+        let mut bodies = Vec::new();
+        for number in 0..3_u8 {
+            let mut frame = packet(version, TCP, 0, &vec![number; 50_500]);
+            let l4 = Layout::parse(&frame).unwrap().l4;
+            frame[l4 + tcp::SEQUENCE..][..4]
+                .copy_from_slice(&(u32::from(number) * 50_500).to_be_bytes());
+            frame[l4 + tcp::FLAGS] = tcp::ACK | tcp::PSH;
+            if number == 2 {
+                change(&mut frame);
+            }
+            bodies.extend(chunks(&frame, Gso::Tcp4, 1000));
+        }
+        (0..)
+            .zip(bodies)
+            .map(|(counter, (header, body))| (counter, header, body))
+            .collect()
+    }
+
+    /// Returns the payload of each delivered frame.
+    fn payloads(
+        bodies: &[(u64, BodyHeader, Vec<u8>)],
+        accepts_large: bool,
+        is_fragmented: bool,
+    ) -> Vec<Vec<u8>> {
+        let mut sink = Frames {
+            accepts_large,
+            is_fragmented,
+            ..Frames::default()
+        };
+        run(bodies, &mut sink);
+        let frames = sink.delivered.into_iter();
+        frames
+            .map(|(vnet, frame)| frame[vnet.header_len.into()..].to_vec())
+            .collect()
+    }
+
+    #[test]
+    fn super_frames_are_merged_only_if_the_result_can_be_delivered() {
+        let sent = [0, 1, 2].map(|number| vec![number; 50_500]);
+        let bodies = stream(Version::V4, |_| {});
+        assert!(payloads(&bodies, true, false) == [sent.concat()]);
+        assert!(payloads(&bodies, false, false) == sent);
+        assert!(payloads(&bodies, true, true) == sent);
+        assert!(payloads(&stream(Version::V6, |_| {}), true, false) == sent);
+    }
+
+    #[test]
+    fn a_super_frame_with_any_news_is_not_merged() {
+        let l4 = ETHERNET + ipv4::HEADER;
+        let in_tcp = [
+            1,
+            3,
+            7,
+            tcp::ACKNOWLEDGEMENT,
+            tcp::FLAGS,
+            tcp::WINDOW,
+            tcp::URGENT_POINTER,
+        ];
+        let in_ip = [1, 8, ipv4::SOURCE, ipv4::SOURCE + 4];
+        let places = in_tcp
+            .map(|at| l4 + at)
+            .into_iter()
+            .chain(in_ip.map(|at| ETHERNET + at));
+
+        for at in places.chain([0, 6]) {
+            let bodies = stream(Version::V4, |frame| frame[at] ^= 0x40);
+            assert_eq!(payloads(&bodies, true, false).len(), 2, "byte {at}");
+        }
     }
 
     #[test]

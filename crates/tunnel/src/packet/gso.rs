@@ -22,6 +22,27 @@ pub(crate) const MAX_HEADERS: usize = 320;
 /// each, whereas 64 KiB of TCP with Linux's smallest MSS (`net.ipv4.tcp_min_snd_mss`) are 1,366.
 const MAX_PACKETS_PER_SUPER_FRAME: usize = 2048;
 
+/// Length in bytes above which a frame is sent in several [`Part`]s: any ordinary super-frame.
+const MAX_PART_LEN: usize = 66 * 1024;
+
+/// One of the equal parts in which a large frame is sent, so that other flows can pass between them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub(crate) index: usize,
+    pub(crate) count: usize,
+}
+
+impl Part {
+    /// The only part of an ordinary frame.
+    pub(crate) const WHOLE: Self = Self { index: 0, count: 1 };
+
+    /// Returns the parts of a frame with `len` bytes.
+    pub(crate) fn all(len: usize) -> impl Iterator<Item = Self> {
+        let count = len.div_ceil(MAX_PART_LEN);
+        (0..count).map(move |index| Self { index, count })
+    }
+}
+
 /// How to fit a frame into tunnel packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Plan {
@@ -169,6 +190,8 @@ pub(crate) struct Chunks {
     payload_len: usize,
     /// Offset at which the super-frame's payload ends.
     end: usize,
+    /// The part that is being sent.
+    part: Part,
 }
 
 impl Chunks {
@@ -205,7 +228,19 @@ impl Chunks {
             headers_len,
             payload_len,
             end,
+            part: Part::WHOLE,
         })
+    }
+
+    /// Selects the part of the frame that [`indexes`](Self::indexes) returns.
+    pub(crate) const fn of_part(self, part: Part) -> Self {
+        Self { part, ..self }
+    }
+
+    /// Returns the chunks of the selected part.
+    pub(crate) fn indexes(&self) -> Range<usize> {
+        let (total, Part { index, count }) = (self.count(), self.part);
+        total * index / count..total * (index + 1) / count
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -217,12 +252,13 @@ impl Chunks {
         self.headers_len + self.payload(index).len()
     }
 
-    /// Returns the body header for chunk `index`. Each group of [`MAX_PER_FRAME`] chunks is
-    /// numbered as a separate frame.
+    /// Returns the body header for chunk `index`. Each group of [`MAX_PER_FRAME`] chunks in a
+    /// part is numbered as a separate frame.
     pub(crate) fn header(&self, index: usize, vni: u32) -> BodyHeader {
-        let index_in_group = index % MAX_PER_FRAME;
+        let part = self.indexes();
+        let index_in_group = (index - part.start) % MAX_PER_FRAME;
         let group_start = index - index_in_group;
-        let group_len = (self.count() - group_start).min(MAX_PER_FRAME);
+        let group_len = (part.end - group_start).min(MAX_PER_FRAME);
 
         BodyHeader {
             kind: BodyKind::Frame(self.gso),
@@ -360,6 +396,27 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn the_parts_of_a_frame_have_each_chunk_once(len in 1usize..260_000, mss in 200usize..9000) {
+            let mut frame = packet(Version::V4, TCP, 0, &[]);
+            frame.resize(frame.len() + len, 0);
+            let chunks = Chunks::new(&frame, Gso::Tcp4, false, mss).unwrap();
+
+            let (mut next, mut left_in_group) = (0, 0);
+            for part in Part::all(frame.len()).map(|part| chunks.of_part(part)) {
+                for index in part.indexes() {
+                    let header = part.header(index, 1);
+                    if left_in_group == 0 {
+                        left_in_group = header.count;
+                    }
+                    prop_assert_eq!((index, header.count - header.index), (next, left_in_group));
+                    (next, left_in_group) = (next + 1, left_in_group - 1);
+                }
+                prop_assert_eq!(left_in_group, 0);
+            }
+            prop_assert_eq!(next, chunks.count());
+        }
+
         #[test]
         fn tcp_chunks_preserve_the_byte_stream(
             v4: bool, vlans in 0usize..3, len in 1usize..9000, mss in 1u16..3000, capacity in 200usize..2000,

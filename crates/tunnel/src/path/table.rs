@@ -3,13 +3,13 @@
 //! Tables are immutable snapshots, in the style of read-copy-update. The control thread publishes a
 //! new table, and each worker uses it from its next batch on. Lookups take no lock.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::sync::Arc;
 
 use weave_common::forwarding::Forwarding;
-use weave_common::types::{PeerId, Vni};
+use weave_common::types::{Mac, PeerId, Vni};
 use weave_linux::tap::Tap;
 
 use crate::PathState;
@@ -31,7 +31,7 @@ pub(crate) struct Table {
     pub(crate) segments: Vec<Segment>,
     /// Maps a VNI to its index in `segments`.
     pub(crate) vnis: HashMap<u32, usize>,
-    /// Maps a TAP file descriptor to its index in `segments`.
+    /// Maps a tap file descriptor to its index in `segments`.
     pub(crate) taps: HashMap<RawFd, usize>,
     pub(crate) peers: Arc<[PeerEntry]>,
     pub(crate) slots: Arc<HashMap<PeerId, Slot>>,
@@ -103,6 +103,8 @@ pub(crate) struct Segment {
     pub(crate) vni: Vni,
     pub(crate) tap: Arc<Tap>,
     pub(crate) forwarding: Forwarding,
+    /// The local containers that accept frames of more than 64 KiB.
+    pub(crate) large_receivers: Arc<BTreeSet<Mac>>,
 }
 
 /// Forwarding state for one peer.

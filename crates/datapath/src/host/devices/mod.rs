@@ -6,8 +6,8 @@
 
 mod errors;
 mod groups;
+mod large_frames;
 mod remote_ports;
-mod tap_drops;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -27,7 +27,6 @@ use weave_tunnel::Tunnel;
 pub(super) use self::errors::Errors;
 use self::errors::PortOwner;
 use self::groups::SegmentMdb;
-use self::tap_drops::TapDrops;
 use super::forwarding::{self, PortIndexes, RemotePort};
 use super::{open_netlink, step, unsupported};
 use crate::{
@@ -56,7 +55,8 @@ pub(super) struct Devices {
     segments: BTreeMap<u32, Segment>,
     /// Set once the tunnel has started.
     tunnel: Arc<OnceLock<Arc<Tunnel>>>,
-    tap_drops: TapDrops,
+    /// The frames that all taps have dropped, including those that no longer exist.
+    tap_drops: u64,
 }
 
 #[derive(Debug)]
@@ -73,9 +73,10 @@ pub(super) struct Segment {
     /// Set while the bridge's FDB is being dumped. [`Devices::apply_forwarding`] applies the
     /// forwarding state once the dump is complete.
     is_dumping: bool,
-    /// TAP device that connects the bridge to the tunnel. The kernel lets no other process open it
-    /// while we hold it.
+    /// Connects the bridge to the tunnel.
     tap: Option<Arc<Tap>>,
+    /// The MAC addresses of the local containers that accept large frames.
+    large_receivers: Arc<BTreeSet<Mac>>,
 }
 
 /// The forwarding state and ports from which the kernel's current FDB entries were derived.
@@ -88,7 +89,13 @@ struct Applied {
 /// Returns the names of all devices that a segment can have, ingress devices first.
 pub(super) fn names(tag: u32) -> impl Iterator<Item = String> {
     let remote = RemotePort::ALL.into_iter().map(move |port| port.name(tag));
-    remote.chain([bridge_name(tag)])
+    remote.chain([former_tap_name(tag), bridge_name(tag)])
+}
+
+/// Returns the name of the disconnected TAP device that a segment keeps after an upgrade. The tap
+/// has another name, so that the upgrade can be undone.
+fn former_tap_name(tag: u32) -> String {
+    format!("vt-{tag:08x}")
 }
 
 /// Returns `true` if `name` is the name of a container's bridge port.
@@ -115,7 +122,7 @@ impl Devices {
             is_stopping: false,
             segments: BTreeMap::new(),
             tunnel,
-            tap_drops: TapDrops::default(),
+            tap_drops: 0,
         })
     }
 
@@ -335,6 +342,8 @@ impl Devices {
         else {
             return Ok(());
         };
+        Arc::make_mut(&mut segment.large_receivers).remove(&mac);
+
         // Without this record, the next update rebuilds all entries anyway.
         let Some(Applied { forwarding, ports }) = &mut segment.applied else {
             return Ok(());
@@ -497,6 +506,7 @@ impl Devices {
     }
 
     /// Returns the interface indexes of a bridge's container ports, by the container's MAC address.
+    /// Also notes which of them accept large frames.
     fn local_ports(
         &mut self,
         segment: &SegmentId,
@@ -504,6 +514,8 @@ impl Devices {
     ) -> Result<BTreeMap<Mac, u32>, DatapathError> {
         let failed = || format!("list the ports of {segment}");
         let links = self.in_weave.links(Some(bridge)).map_err(step(failed))?;
+
+        self.adopt_large_receivers(segment.tag(), &links);
 
         let ports = links.iter().filter(|link| is_port(&link.name));
         Ok(ports
@@ -552,6 +564,7 @@ impl Segment {
             mdb: SegmentMdb::default(),
             is_dumping: false,
             tap: None,
+            large_receivers: Arc::default(),
         }
     }
 

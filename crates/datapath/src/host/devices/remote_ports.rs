@@ -1,6 +1,7 @@
-//! Manages the bridge ports that lead to other hosts: VXLAN devices and the tunnel's TAP device.
+//! Manages the bridge ports that lead to other hosts: VXLAN devices and the tunnel's tap.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
 use tracing::debug;
@@ -17,15 +18,15 @@ use crate::host::{step, unsupported};
 use crate::{DatapathError, SegmentSpec, tap_name};
 
 impl Devices {
-    /// Opens the segment's TAP device if it needs one, and passes the segment to the tunnel.
+    /// Opens the segment's tap if it needs one, and passes the segment to the tunnel.
     ///
-    /// The TAP is created only once another host joins the segment, because creating a device is
+    /// The tap is created only once another host joins the segment, because creating a device is
     /// slow and should not delay a container's start.
     pub(super) fn open_tap(&mut self, tag: u32) -> Result<(), DatapathError> {
         let segment = tagged(&mut self.segments, tag);
 
         if segment.lacks_tap() {
-            debug!(segment = %segment.spec.id, "opening the TAP device");
+            debug!(segment = %segment.spec.id, "opening the tap");
             let tap = Tap::open(&tap_name(tag), &self.weave).map_err(unsupported("the tunnel"))?;
             segment.tap = Some(Arc::new(tap));
 
@@ -39,15 +40,18 @@ impl Devices {
         Ok(())
     }
 
-    /// Returns the number of frames that the TAP devices have dropped before the tunnel read them.
-    pub(in crate::host) fn count_tap_drops(&mut self) -> Result<u64, NetlinkError> {
-        let taps = self
-            .segments
-            .values()
-            .filter_map(|segment| segment.tap.as_deref());
-        let names: Vec<_> = taps.map(Tap::name).collect();
-        let counters = self.in_weave.transmit_drops(&names)?;
-        Ok(self.tap_drops.update(counters))
+    /// Returns the number of frames that the taps have dropped before the tunnel read them.
+    pub(in crate::host) fn count_tap_drops(&mut self) -> io::Result<u64> {
+        for tap in self.taps() {
+            self.tap_drops += u64::from(tap.take_drops()?);
+        }
+        Ok(self.tap_drops)
+    }
+
+    /// Returns the taps of all segments.
+    pub(in crate::host) fn taps(&self) -> Vec<Arc<Tap>> {
+        let segments = self.segments.values();
+        segments.filter_map(|segment| segment.tap.clone()).collect()
     }
 
     /// Reconciles a segment's remote ports.
@@ -148,7 +152,7 @@ impl Devices {
         self.created_link(name, failed)
     }
 
-    /// Attaches the segment's TAP device to the bridge, if the TAP exists.
+    /// Attaches the segment's tap to the bridge, if the tap exists.
     fn ensure_tap(
         &mut self,
         name: &str,
@@ -156,16 +160,10 @@ impl Devices {
         spec: &SegmentSpec,
         bridge: u32,
     ) -> Result<Option<u32>, DatapathError> {
-        let failed = || format!("set up TAP {name}");
+        let failed = || format!("set up tap {name}");
         let Some(link) = existing else {
             return Ok(None);
         };
-
-        if link.mtu < u32::from(spec.mtu) {
-            self.in_weave
-                .set_mtu(&[link.index], spec.mtu)
-                .map_err(step(failed))?;
-        }
 
         self.attach_remote_port(name, &link, spec, bridge)
             .map_err(step(failed))?;
@@ -193,7 +191,7 @@ impl Devices {
 }
 
 impl Segment {
-    /// Returns `true` if the segment spans other hosts but has no usable TAP device. A privileged
+    /// Returns `true` if the segment spans other hosts but has no usable tap. A privileged
     /// process may have deleted the device.
     pub(super) fn lacks_tap(&self) -> bool {
         let is_local = self
@@ -212,6 +210,7 @@ impl Segment {
                 self.spec.vni,
                 Arc::clone(tap),
                 forwarding,
+                Arc::clone(&self.large_receivers),
             );
         }
     }
