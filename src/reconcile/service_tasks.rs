@@ -1,10 +1,14 @@
-//! Finds the swarm service tasks among this host's containers.
+//! Finds the swarm service tasks among this host's containers, and the swarm networks on which the
+//! host itself is a client.
 
 use std::collections::BTreeMap;
 
+use tokio::sync::watch;
+use weave_attach::AttachedEndpoints;
 use weave_common::swarm::ServiceId;
 use weave_common::types::EndpointId;
-use weave_services::Backend;
+use weave_network::Networks;
+use weave_services::{Backend, Services};
 
 use crate::locals::Local;
 
@@ -45,6 +49,30 @@ pub(super) fn tasks<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<End
         }
     }
     tasks
+}
+
+/// Forwards the swarm networks of `weave expose` to the load balancer.
+pub(super) async fn sync_exposed(
+    mut attached: watch::Receiver<AttachedEndpoints>,
+    networks: Networks,
+    services: Services,
+) {
+    attached.mark_changed();
+    while attached.changed().await.is_ok() {
+        let endpoints = attached.borrow_and_update().clone();
+        let specs = networks.specs();
+
+        let mut exposed = BTreeMap::new();
+        for host in endpoints.values().filter(|one| one.container.is_none()) {
+            // The host's endpoint has a network of its own, which outlives Docker's on a worker.
+            let on_segment = specs.iter().filter(|spec| spec.segment() == host.segment);
+            if let Some(network) = host.segment.swarm_network() {
+                let subnets = on_segment.flat_map(|spec| spec.subnets());
+                exposed.insert(network, subnets.collect());
+            }
+        }
+        services.set_exposed(exposed);
+    }
 }
 
 /// Returns the `SERVICE.SLOT` prefix of a task name `SERVICE.SLOT.TASK`. The slot is the replica

@@ -134,7 +134,7 @@ configure_swarm() {
   local node
   node=$(d 1 node inspect -f '{{.ID}}' host3)
   d 1 node rm -f host3 >/dev/null
-  stores removed-swarm-nodes $UNDERLAY.3
+  stores peers-of-swarm-nodes "$node"
   stores swarm-membership "$node"
 }
 

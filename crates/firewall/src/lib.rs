@@ -15,6 +15,7 @@
 mod gwbridge_filter;
 pub mod gwbridge_guard;
 pub mod ingress;
+pub mod lost_backends;
 pub mod port_filter;
 pub mod reconciler;
 pub mod source_filter;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::debug;
 use weave_common::task::blocking;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
 use weave_linux::nftables::NftError;
 use weave_linux::notifications::{self, KernelNotifications};
 
@@ -18,9 +18,6 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
 /// Delay before retrying after the kernel has rejected the rules.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-const SUBJECT: &str = "mesh ports firewall";
-const TABLES_SUBJECT: &str = "firewall tables";
 
 /// The remedy if the kernel supports our rules but rejects them.
 const REJECTED_REMEDY: &str = "check with `nft list tables` that no other program owns a table \
@@ -34,7 +31,8 @@ pub struct Firewall {
     by_port: bool,
     /// The interfaces for which the ports have been closed by bridge port.
     closed: Option<Interfaces>,
-    warnings: Warnings,
+    open_ports: WarningSource,
+    failed_restore: WarningSource,
 }
 
 impl Firewall {
@@ -45,7 +43,8 @@ impl Firewall {
             ports,
             by_port: true,
             closed: None,
-            warnings,
+            open_ports: warnings.source("mesh ports firewall"),
+            failed_restore: warnings.source("firewall tables"),
         };
 
         // The warning tells of a failure, and `run` tries again.
@@ -68,7 +67,7 @@ impl Firewall {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
-            self.warnings.clear(TABLES_SUBJECT);
+            self.failed_restore.clear();
 
             tokio::select! {
                 () = notifications::wait(&changes) => {}
@@ -87,7 +86,7 @@ impl Firewall {
             debug!("{message}");
         } else {
             let warning = Warning::new(Code::FIREWALL_FAILED, message, REJECTED_REMEDY);
-            self.warnings.set(TABLES_SUBJECT, warning);
+            self.failed_restore.set(warning);
         }
     }
 
@@ -103,10 +102,8 @@ impl Firewall {
                 let message =
                     format!("failed to list the host's interfaces for its firewall rules: {error}");
                 let remedy = "raise the daemon's limit on open files; the daemon keeps retrying";
-                self.warnings.set(
-                    SUBJECT,
-                    Warning::new(Code::FIREWALL_FAILED, message, remedy),
-                );
+                self.open_ports
+                    .set(Warning::new(Code::FIREWALL_FAILED, message, remedy));
                 return false;
             }
         };
@@ -124,9 +121,9 @@ impl Firewall {
 
         self.closed = (closed.is_ok() && self.by_port).then_some(interfaces);
         match closed {
-            Ok(()) if self.by_port => self.warnings.clear(SUBJECT),
-            Ok(()) => self.warnings.set(SUBJECT, custom_bridges_warning()),
-            Err(error) => self.warnings.set(SUBJECT, open_ports_warning(&error)),
+            Ok(()) if self.by_port => self.open_ports.clear(),
+            Ok(()) => self.open_ports.set(custom_bridges_warning()),
+            Err(error) => self.open_ports.set(open_ports_warning(&error)),
         }
         true
     }

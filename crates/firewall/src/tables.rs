@@ -26,6 +26,8 @@ pub(super) const GWBRIDGE_TABLE: &str = "weave-gwbridge";
 pub(super) const SOURCES: &str = "weave-sources";
 /// Table that performs NAT for segments exposed through this host.
 pub const EXPOSED: &str = "weave-expose";
+/// Table that balances the virtual IPs of the swarm networks that this host has exposed.
+pub const VIRTUAL_IPS: &str = "weave-services";
 /// Table that translates the published ports to our gateways.
 pub const PUBLISHED: &str = "weave-publish";
 
@@ -194,6 +196,7 @@ pub fn remove() -> Result<(), NftError> {
         GWBRIDGE_TABLE,
         SOURCES,
         EXPOSED,
+        VIRTUAL_IPS,
         PUBLISHED,
         FORWARDING,
     ] {

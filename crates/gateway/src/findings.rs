@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
 use weave_linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
 use weave_linux::ip_version::IpVersion;
 
@@ -15,6 +15,32 @@ use super::layout::Layout;
 
 /// How long a port is reported after it has last been at its limit.
 const LIMIT_WARNING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The owners of the gateways' warnings, one for each step that finds problems.
+#[derive(Debug)]
+pub(super) struct Sources {
+    pub failures: WarningSource,
+    pub unserved_ports: WarningSource,
+    pub overlap: WarningSource,
+    pub taken_ports: WarningSource,
+    pub conflicts: WarningSource,
+    pub forwarding: WarningSource,
+    pub findings: WarningSource,
+}
+
+impl Sources {
+    pub(super) fn new(warnings: &Warnings) -> Self {
+        Self {
+            failures: warnings.source("gateways"),
+            unserved_ports: warnings.source("unserved ports"),
+            overlap: warnings.source("gateway range"),
+            taken_ports: warnings.source("taken ports"),
+            conflicts: warnings.source("port conflicts"),
+            forwarding: warnings.source("ipv6 forwarding"),
+            findings: warnings.source(""),
+        }
+    }
+}
 
 /// The result of one inspection.
 #[derive(Debug, Clone, Default)]
@@ -73,20 +99,23 @@ impl Monitor {
         latest.is_some_and(|findings| findings.blocked.contains(&(Link::Hairpin, version)))
     }
 
-    /// Sets or clears the warnings. `limit` is the number of connections that one port may have.
-    pub(super) fn report(&self, warnings: &Warnings, limit: u32) {
+    /// Returns the warnings. `table_size` is that of the conntrack table.
+    pub(super) fn warnings(&self, table_size: u32) -> Vec<Warning> {
         let Some(findings) = &self.latest else {
-            return;
+            return Vec::new();
         };
+        let mut warnings = Vec::new();
 
-        let full = self
-            .full
-            .keys()
-            .map(|port| format!("port {port} has reached its limit of about {limit} connections"));
-        let remedy = "ban the clients in DOCKER-USER, or raise the sysctl \
-                      net.netfilter.nf_conntrack_max, of which a port gets a ninth";
+        let full = self.full.keys().map(|port| {
+            format!(
+                "port {port} has reached its limit, because published ports fill most of the \
+                 {table_size} connections that this host can track"
+            )
+        });
+        let remedy = "raise the sysctl net.netfilter.nf_conntrack_max, or if this is an attack, \
+                      ban the clients in DOCKER-USER";
         let warning = combine(Code::PORT_FULL, full, remedy);
-        warnings.note("port limits", warning.map(Warning::outage));
+        warnings.extend(warning.map(|one| one.about("port limits").outage()));
 
         let diverted = findings.diverted.iter().map(|(port, address)| {
             format!(
@@ -96,10 +125,8 @@ impl Monitor {
         });
         let remedy = "remove the port from the swarm service or container that publishes it with \
                       Docker, or find the rule with `iptables -t nat -S` and `nft list ruleset`";
-        warnings.note(
-            "diverted ports",
-            combine(Code::PORT_DIVERTED, diverted, remedy).map(Warning::outage),
-        );
+        let warning = combine(Code::PORT_DIVERTED, diverted, remedy);
+        warnings.extend(warning.map(|one| one.about("diverted ports").outage()));
 
         let redirected = findings.redirected.iter().map(|(port, address)| {
             format!(
@@ -108,10 +135,8 @@ impl Monitor {
             )
         });
         let remedy = "delete the rule, and add its port to the label works.weave.publish";
-        warnings.note(
-            "redirected ports",
-            combine(Code::PORT_DIVERTED, redirected, remedy),
-        );
+        let warning = combine(Code::PORT_DIVERTED, redirected, remedy);
+        warnings.extend(warning.map(|one| one.about("redirected ports")));
 
         let versions: BTreeSet<_> = findings.blocked.iter().map(|path| path.1).collect();
         let blocked = versions.iter().map(|version| {
@@ -125,7 +150,8 @@ impl Monitor {
                       range in DOCKER-USER and the other forwarding rules, and exempt it from a \
                       VPN's routes; to shield a metadata service, block only its address";
         let warning = combine(Code::FORWARDING_BLOCKED, blocked, remedy);
-        warnings.note("gateway firewall", warning.map(Warning::outage));
+        warnings.extend(warning.map(|one| one.about("gateway firewall").outage()));
+        warnings
     }
 }
 
@@ -234,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_port_is_reported_while_its_limit_drops_packets() {
-        let (mut monitor, warnings) = (Monitor::default(), Warnings::default());
+        let mut monitor = Monitor::default();
         let mut now = Instant::now();
 
         for (count, is_reported) in [(5, false), (6, true), (6, true), (6, false)] {
@@ -243,9 +269,8 @@ mod tests {
                 ..Findings::default()
             };
             monitor.update(findings, now);
-            monitor.report(&warnings, 100);
 
-            assert_eq!(warnings.all().len(), usize::from(is_reported));
+            assert_eq!(monitor.warnings(100).len(), usize::from(is_reported));
             now += LIMIT_WARNING_TIMEOUT / 2;
         }
     }

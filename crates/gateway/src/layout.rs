@@ -53,6 +53,11 @@ pub(super) struct Layout {
     pub targets: BTreeSet<Socket>,
     /// The targets whose refused connections can be retried on another backend.
     pub replaceable: BTreeSet<Socket>,
+    /// The TCP targets on hosts that have left the mesh and miss their heartbeats.
+    pub lost: BTreeSet<Socket>,
+    /// Whether this daemon is too new to know all backends that have connections. Those to other
+    /// sockets than the `targets` then stall instead of being reset.
+    pub may_lack_targets: bool,
 }
 
 /// A published port in one IP version. The host translates it to the slot's addresses.
@@ -87,7 +92,7 @@ pub(super) struct Choices {
     pub nearest: Vec<Socket>,
     /// Fallback backends, for connections that a backend has refused.
     pub others: Vec<Socket>,
-    /// Backends on unreachable hosts, whose daemons may only be restarting. They keep their UDP
+    /// Backends on hosts that this daemon has yet to reach since its start. They keep their UDP
     /// flows, but get no new connections.
     pub uncertain: Vec<Socket>,
 }
@@ -198,6 +203,8 @@ impl Layout {
             arrivals: BTreeMap::new(),
             targets: BTreeSet::new(),
             replaceable: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            may_lack_targets: false,
         }
     }
 
@@ -221,6 +228,14 @@ impl Layout {
         let slot = Slot::of(address)?;
         let mut frontends = self.frontends.iter();
         frontends.find(|frontend| frontend.slot == slot && frontend.version.has(address))
+    }
+
+    /// Returns the published port that a frontend's socket or a transit socket belongs to.
+    pub(super) fn port_at(&self, socket: &Socket) -> Option<PublishedPort> {
+        match self.frontend(socket.address) {
+            Some(frontend) => Some(frontend.port),
+            None => self.arrivals.get(socket).map(|arrival| arrival.port),
+        }
     }
 
     /// Returns the outside address for each address of the routed containers.

@@ -38,7 +38,7 @@ use super::GatewayError;
 use super::addresses::Station;
 use super::applied::{Failures, LastApplied, remedy};
 use super::egress::Egress;
-use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
+use super::findings::{Findings, Sources, combine, forwarding_warning, overlap_warning};
 use super::holders::{FindContainer, Holders};
 use super::kernel::{self, Extent, Kernel, Results, forwarding, host_rules, limit, transit};
 use super::label::{PublishedPort, Request};
@@ -78,8 +78,6 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a service may wait for another's port before that is an outage. In a blue-green
 /// deployment, both run until the old one is taken down.
 const HANDOVER_GRACE: Grace = Grace::Time(Duration::from_secs(30));
-
-const GATEWAYS_SUBJECT: &str = "gateways";
 
 /// The reason why a container that needs a gateway must not start.
 #[derive(Debug, Error)]
@@ -136,6 +134,7 @@ struct Worker<P> {
     kernel_has_gateways: bool,
     reservations: Reservations<HostBinder>,
     holders: Holders,
+    sources: Sources,
     /// The ports that a service has lost to another on all hosts.
     displaced: Suspects<PublishedPort>,
     saved: Saved<Stored>,
@@ -208,6 +207,7 @@ impl Gateways {
             saved_claimants: Saved::load(&CLAIMANTS, &self.0.durable_store),
             addresses: Vec::new(),
             shared: self.0,
+            sources: Sources::new(&dependencies.warnings),
             dependencies,
             kernel: None,
             reservations: Reservations::inherit(),
@@ -319,6 +319,18 @@ impl Gateways {
     /// gateway.
     pub fn has_default_route(&self, endpoint: &EndpointId) -> Option<bool> {
         self.0.state.lock().has_default_route(endpoint)
+    }
+
+    /// Returns the endpoints of the local containers that count as ready.
+    pub fn ready_endpoints(&self) -> BTreeSet<EndpointId> {
+        self.0.state.lock().ready_endpoints()
+    }
+
+    /// Reports containers whose processes have ended, before Docker has reported the running ones.
+    pub fn set_ended(&self, endpoints: &BTreeSet<EndpointId>) {
+        if self.0.state.lock().handle_ended(endpoints) {
+            self.0.wake.notify_one();
+        }
     }
 
     /// Reports the running containers that publish ports, by endpoint.
@@ -520,8 +532,8 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         self.update_egress(&restricted, Egress::retain).await;
 
         // 7. Update the devices, routes and rules.
-        let limit = limit::connections_per_port();
-        let results = self.apply(&layouts, limit).await;
+        let table_size = limit::table_size();
+        let results = self.apply(&layouts, table_size).await;
         let remedy = remedy(&results);
         let (applied, failures, mut problems) = self.last_applied.update(&layouts, results);
 
@@ -547,14 +559,18 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         }
         self.report_ports(unbound).await;
         let state = self.shared.state.lock();
-        let warnings = &self.dependencies.warnings;
-        warnings.note(
-            GATEWAYS_SUBJECT,
-            combine(Code::GATEWAY_FAILED, problems, remedy).map(Warning::outage),
-        );
-        warnings.note("unserved ports", unserved_warning(state.unserved_ports()));
-        warnings.note("gateway range", overlap_warning(&layouts, &self.addresses));
-        state.monitor.report(warnings, limit);
+        self.sources
+            .failures
+            .replace(combine(Code::GATEWAY_FAILED, problems, remedy).map(Warning::outage));
+        self.sources
+            .unserved_ports
+            .replace(unserved_warning(state.unserved_ports()));
+        self.sources
+            .overlap
+            .replace(overlap_warning(&layouts, &self.addresses));
+        self.sources
+            .findings
+            .replace(state.monitor.warnings(table_size));
         failures
     }
 
@@ -562,8 +578,9 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     async fn report_ports(&mut self, unbound: Vec<Unbound>) {
         let find_container = &self.dependencies.find_container;
         let taken = self.holders.describe(unbound, find_container).await;
-        let warnings = &self.dependencies.warnings;
-        warnings.note("taken ports", port_warning(Code::PORT_TAKEN, taken, true));
+        self.sources
+            .taken_ports
+            .replace(port_warning(Code::PORT_TAKEN, taken, true));
 
         let state = self.shared.state.lock();
         let conflicts = state.conflicts();
@@ -576,10 +593,9 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         self.displaced.record_check(ports, Instant::now());
 
         let is_outage = self.displaced.due().next().is_some();
-        warnings.note(
-            "port conflicts",
-            port_warning(Code::PORT_CONFLICT, conflicts, is_outage),
-        );
+        self.sources
+            .conflicts
+            .replace(port_warning(Code::PORT_CONFLICT, conflicts, is_outage));
     }
 
     async fn update_egress(
@@ -626,7 +642,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         let message = format!("failed to update the gateways: {reason}");
         let remedy = "raise the daemon's limit on open files; the daemon keeps retrying";
         let warning = Warning::new(Code::GATEWAY_FAILED, message, remedy);
-        self.dependencies.warnings.set(GATEWAYS_SUBJECT, warning);
+        self.sources.failures.set(warning);
 
         let state = self.shared.state.lock();
         state
@@ -725,7 +741,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     async fn apply(
         &mut self,
         layouts: &Arc<[Layout]>,
-        limit: u32,
+        table_size: u32,
     ) -> Result<Results, GatewayError> {
         let shared = Arc::clone(&self.shared);
         let needed = shared.state.lock().uplink_network();
@@ -736,7 +752,9 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         let mut results = Results::default();
         self.kernel_has_gateways |= has_gateways;
         if self.kernel_has_gateways {
-            results = self.apply_to_kernel(Arc::clone(layouts), limit).await?;
+            results = self
+                .apply_to_kernel(Arc::clone(layouts), table_size)
+                .await?;
         }
         if results.host_rules.is_some() {
             return Ok(results);
@@ -775,16 +793,16 @@ impl<P: Fn(Kind, Records)> Worker<P> {
 
         self.shared
             .change_uplink(|uplink| uplink.handle_forwarding(needs_maintenance));
-        self.dependencies
-            .warnings
-            .note("ipv6 forwarding", forwarding_warning(&dropped));
+        self.sources
+            .forwarding
+            .replace(forwarding_warning(&dropped));
         Ok(())
     }
 
     async fn apply_to_kernel(
         &mut self,
         layouts: Arc<[Layout]>,
-        limit: u32,
+        table_size: u32,
     ) -> Result<Results, GatewayError> {
         let mut kernel = match self.kernel.take() {
             Some(kernel) => kernel,
@@ -799,7 +817,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         };
 
         let extent = mem::replace(&mut self.extent, Extent::Changed);
-        let apply = move || (kernel.apply(&layouts, limit, extent), kernel);
+        let apply = move || (kernel.apply(&layouts, table_size, extent), kernel);
         let (results, kernel) = blocking(apply).await;
         self.kernel = Some(kernel);
         results

@@ -23,10 +23,15 @@ use super::status::{BackendStatus, Certainty, ServiceStatus};
 pub(super) struct BackendSet {
     /// Tasks that receive new connections.
     pub(super) ready: BTreeSet<Ipv4Addr>,
-    /// Tasks that are shutting down. They keep their existing connections.
+    /// Tasks that are shutting down. They keep their connections, and their flows while none is ready.
     pub(super) stopping: BTreeSet<Ipv4Addr>,
+    /// All tasks that some host reports, whatever their state.
+    pub(super) listed: BTreeSet<Ipv4Addr>,
     /// Tasks that swarm has abandoned. Their connections are reset.
     pub(super) abandoned: BTreeSet<Ipv4Addr>,
+    /// Other tasks whose hosts have left the mesh and miss their heartbeats. Their connections are
+    /// reset unless they respond.
+    pub(super) lost: BTreeSet<Ipv4Addr>,
 }
 
 /// The backends of each VIP on one network.
@@ -34,6 +39,10 @@ pub(super) type VipTable = BTreeMap<Ipv4Addr, Arc<BackendSet>>;
 
 /// A VIP on a network. The subnets of different networks may overlap.
 type NetworkVip = (NetworkId, Ipv4Addr);
+
+/// The virtual IPs that the managers list for each service, with their networks. A service that has
+/// lost all of them has an empty list while it has tasks, whereas a new one may still be missing.
+pub type AssignedVips = BTreeMap<ServiceId, Vec<NetworkVip>>;
 
 /// A task of a service, as this host sees it.
 struct Task {
@@ -79,7 +88,7 @@ pub(super) struct LoadBalancer {
     /// The service that owns each VIP in `vip_tables`.
     owners: BTreeMap<NetworkVip, ServiceId>,
     /// The VIPs assigned to each service.
-    assigned: BTreeMap<ServiceId, Vec<NetworkVip>>,
+    assigned: AssignedVips,
     dirty: Dirty,
     /// Whether a complete service list existed at the last recomputation.
     had_complete_list: bool,
@@ -178,12 +187,18 @@ impl LoadBalancer {
             self.drop_outdated_lists();
         }
 
+        let known = dirty.iter().filter(|id| self.assigned.contains_key(id));
+        let known: BTreeSet<ServiceId> = known.cloned().collect();
+
         // Release all VIPs before assigning any, because one may have moved between two services.
         let mut released = self.release_vips(&dirty);
 
         let mut changed = BTreeSet::new();
         for id in dirty {
             let Some(service) = self.service(&id, has_complete_list) else {
+                if known.contains(&id) && !self.tasks(&id).is_empty() {
+                    self.assigned.insert(id, Vec::new());
+                }
                 continue;
             };
             let vips = service.vips.clone();
@@ -219,6 +234,11 @@ impl LoadBalancer {
     /// Returns the backend sets of each network as of the last [`LoadBalancer::poll_changed`].
     pub(super) fn vip_tables(&self) -> &BTreeMap<NetworkId, VipTable> {
         &self.vip_tables
+    }
+
+    /// Returns the VIPs of each service as of the last [`LoadBalancer::poll_changed`].
+    pub(super) fn assigned(&self) -> &AssignedVips {
+        &self.assigned
     }
 
     /// Returns whether any manager has advertised its services.
@@ -431,6 +451,12 @@ impl LoadBalancer {
         {
             if backend.network != *network || !self.is_in_subnets(network, backend.address) {
                 continue;
+            }
+
+            set.listed.insert(backend.address);
+            let is_silent = matches!(presence, Presence::Overdue | Presence::Failed);
+            if is_silent && certainty != Certainty::Abandoned {
+                set.lost.insert(backend.address);
             }
 
             let group = match (backend.state, certainty) {
@@ -863,6 +889,25 @@ mod tests {
         assert_eq!(addresses(&mut one), [0; 0]);
         one.set_services(Some(web()));
         assert_eq!(addresses(&mut one), [3]);
+    }
+
+    #[test]
+    fn a_service_is_known_to_have_lost_its_vips_until_its_tasks_end() {
+        let vip_count = |one: &mut Host| {
+            let _ = one.balancer.poll_changed();
+            one.balancer.assigned().values().next().map(Vec::len)
+        };
+        let mut one = host(1);
+        one.set_services(Some(BTreeMap::new()));
+        one.set_tasks(tasks(&[("e1", 3)]));
+        assert_eq!(vip_count(&mut one), None, "the list may only be late");
+
+        one.set_services(Some(web()));
+        assert_eq!(vip_count(&mut one), Some(1));
+        one.set_services(Some(BTreeMap::new()));
+        assert_eq!(vip_count(&mut one), Some(0));
+        one.set_tasks(BTreeMap::new());
+        assert_eq!(vip_count(&mut one), None);
     }
 
     /// A balancer with its inputs and its records.

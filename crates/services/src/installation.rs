@@ -57,7 +57,7 @@ pub(super) struct VipRules {
 
 /// Tells when the rules of a container must be verified.
 #[derive(Debug)]
-struct RulesetWatch {
+pub(super) struct RulesetWatch {
     /// `None` only while this is dropped.
     notifications: Option<KernelNotifications>,
     verify_at: Option<Instant>,
@@ -85,6 +85,14 @@ impl Default for Shared {
 }
 
 impl Shared {
+    /// Returns the delay before a failed rule change is repeated.
+    pub(super) fn retry_delay(&self) -> Duration {
+        if self.is_unsupported.load(Ordering::Relaxed) {
+            return UNSUPPORTED_RETRY_DELAY;
+        }
+        RETRY_DELAY
+    }
+
     fn tables_of(&self, path: &Path) -> Option<Vec<Arc<VipTable>>> {
         self.wanted.borrow().get(path)?.clone()
     }
@@ -116,9 +124,7 @@ impl VipRules {
 
     /// Installs the VIPs of `tables` in `namespace`.
     async fn apply(&self, namespace: NetNs, tables: &[Arc<VipTable>]) -> Result<(), UpdateError> {
-        let vips = tables.iter().flat_map(|table| table.iter());
-        let wanted: VipTable = vips.map(|(vip, set)| (*vip, Arc::clone(set))).collect();
-
+        let wanted = merge(tables);
         let mut sandbox = Arc::clone(&self.sandbox).lock_owned().await;
         if sandbox.is_up_to_date(&wanted) {
             return Ok(());
@@ -169,10 +175,7 @@ impl Installation for VipRules {
     }
 
     fn retry_delay(&self, _: &UpdateError, _: u32) -> Duration {
-        if self.shared.is_unsupported.load(Ordering::Relaxed) {
-            return UNSUPPORTED_RETRY_DELAY;
-        }
-        RETRY_DELAY
+        self.shared.retry_delay()
     }
 
     async fn remove(self, namespace: NetNs) -> Result<(), UpdateError> {
@@ -182,7 +185,7 @@ impl Installation for VipRules {
 }
 
 impl RulesetWatch {
-    fn new(namespace: &NetNs) -> io::Result<Self> {
+    pub(super) fn new(namespace: &NetNs) -> io::Result<Self> {
         Ok(Self {
             notifications: Some(KernelNotifications::of_firewall_in(namespace)?),
             verify_at: None,
@@ -190,7 +193,7 @@ impl RulesetWatch {
     }
 
     /// Waits for a change to the ruleset, and then for [`VERIFY_DELAY`]. This is cancel safe.
-    async fn verification_due(&mut self) -> io::Result<()> {
+    pub(super) async fn verification_due(&mut self) -> io::Result<()> {
         if let (Some(notifications), None) = (&self.notifications, self.verify_at) {
             notifications.changed().await?;
         }
@@ -208,4 +211,10 @@ impl Drop for RulesetWatch {
             runtime.spawn_blocking(move || drop(notifications));
         }
     }
+}
+
+/// Returns the VIPs of several networks.
+pub(super) fn merge(tables: &[Arc<VipTable>]) -> VipTable {
+    let vips = tables.iter().flat_map(|table| table.iter());
+    vips.map(|(vip, set)| (*vip, Arc::clone(set))).collect()
 }

@@ -2,8 +2,8 @@
 //!
 //! Docker assigns each service a VIP on each of its networks, but only sets up load balancers for
 //! its own overlay driver. This crate balances on the client side instead, with DNAT rules in each
-//! container's network namespace. Managers gossip the VIPs of each service, and every node gossips
-//! its running tasks.
+//! container's network namespace, and in that of a host that has exposed the network. Managers
+//! gossip the VIPs of each service, and every node gossips its running tasks.
 //!
 //! Start reading at [`Services`], and then at `balancer.rs`, which selects the backends.
 
@@ -11,6 +11,7 @@ mod balancer;
 mod counter;
 #[cfg(test)]
 mod golden;
+mod host;
 mod installation;
 mod reconciler;
 mod record;
@@ -18,6 +19,7 @@ mod sandbox;
 mod status;
 mod support;
 
+pub use self::balancer::AssignedVips;
 pub use self::reconciler::Services;
 pub use self::record::Backend;
 pub use self::status::{BackendStatus, Certainty, ServiceStatus, ServicesStatus};

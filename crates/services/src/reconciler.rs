@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use futures_util::future::OptionFuture;
+use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
@@ -22,8 +23,9 @@ use weave_mesh::{Kind, MeshEvents, Records};
 use weave_network::JoinedEndpoints;
 use weave_sandbox::{Mounts, Outcomes};
 
-use super::balancer::{LoadBalancer, VipTable};
+use super::balancer::{AssignedVips, LoadBalancer, VipTable};
 use super::counter::{Connections, Counter};
+use super::host::{HostRules, HostVips};
 use super::installation::{Shared, VipRules, WantedVips};
 use super::record::Backend;
 use super::status::{Certainty, ServicesStatus};
@@ -46,8 +48,10 @@ struct Inner {
     /// Wakes the main loop when the next deadline may have moved earlier.
     changed: Notify,
     rules: Arc<Shared>,
+    host_rules: Arc<HostRules>,
     outcomes: watch::Receiver<Outcomes>,
     counter: Counter,
+    assigned: watch::Sender<AssignedVips>,
     publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
 }
 
@@ -63,6 +67,8 @@ struct State {
     down: BTreeSet<String>,
     /// The networks of each local container, by the path of its namespace.
     clients: BTreeMap<PathBuf, BTreeSet<NetworkId>>,
+    /// The subnets of the networks that the host has exposed; `None` until they are known.
+    exposed: Option<BTreeMap<NetworkId, Vec<IpNet>>>,
     /// The containers that predate this run of the daemon, for as long as they keep their rules.
     inherited: BTreeSet<PathBuf>,
     /// Copies of the balancer's tables, which the containers share.
@@ -93,6 +99,7 @@ impl Services {
             services: None,
             down: BTreeSet::new(),
             clients: BTreeMap::new(),
+            exposed: None,
             inherited: BTreeSet::new(),
             vip_tables: BTreeMap::new(),
             has_seen_services: false,
@@ -116,13 +123,18 @@ impl Services {
             create,
         ));
 
+        let host_rules = Arc::new(HostRules::default());
+        tokio::spawn(Arc::clone(&host_rules).run(Arc::clone(&rules)));
+
         let inner = Inner {
             run_dir,
             state: Mutex::new(state),
             changed: Notify::new(),
             rules,
+            host_rules,
             outcomes,
             counter: Counter::default(),
+            assigned: watch::Sender::default(),
             publish: Box::new(publish),
         };
         let services = Self {
@@ -156,12 +168,25 @@ impl Services {
         });
     }
 
+    /// Replaces the swarm networks on which the host itself has an address, with their subnets.
+    pub fn set_exposed(&self, networks: BTreeMap<NetworkId, Vec<IpNet>>) {
+        self.update(|state| {
+            state.exposed = Some(networks);
+            state.update_subnets();
+        });
+    }
+
     /// Replaces the set of swarm nodes that the local engine reports as down.
     pub fn set_down_nodes(&self, nodes: BTreeSet<String>) {
         self.update(|state| {
             state.down = nodes;
             self.publish_services(state);
         });
+    }
+
+    /// Subscribes to the virtual IPs of all services.
+    pub fn assigned_vips(&self) -> watch::Receiver<AssignedVips> {
+        self.inner.assigned.subscribe()
     }
 
     /// Returns the state of the task on `host` that has `address`, and how certain it is to run.
@@ -185,14 +210,28 @@ impl Services {
         };
 
         let connections = self.inner.counter.get(count).await;
-        self.state()
-            .status(&connections, &self.inner.outcomes.borrow())
+        self.status_with(&connections)
     }
 
     /// Like [`status`](Self::status), but counts no connections, and so does not query the kernel.
     pub fn status_without_connections(&self) -> ServicesStatus {
-        self.state()
-            .status(&Connections::default(), &self.inner.outcomes.borrow())
+        self.status_with(&Connections::default())
+    }
+
+    fn status_with(&self, connections: &Connections) -> ServicesStatus {
+        let mut status = self
+            .state()
+            .status(connections, &self.inner.outcomes.borrow());
+
+        if status.unsupported.is_none()
+            && let Some(error) = self.inner.host_rules.error()
+        {
+            let message = format!("failed to update service VIPs on the host: {error}");
+            let remedy = "the daemon keeps retrying; meanwhile, connect to `tasks.NAME`";
+            let warning = Warning::new(Code::VIRTUAL_IP_FAILED, message, remedy);
+            status.problems.push(warning.outage());
+        }
+        status
     }
 
     /// Freezes all rules. Call this before stopping the mesh, so that the resulting disconnects are
@@ -275,8 +314,17 @@ impl Services {
         change(&mut state);
         state.rebalance(Instant::now());
 
+        let assigned = state.balancer.assigned();
+        if *assigned != *self.inner.assigned.borrow() {
+            self.inner.assigned.send_replace(assigned.clone());
+        }
+
         if std::mem::take(&mut state.is_dirty) && !state.stopped {
             self.inner.rules.wanted.send_replace(state.wanted());
+
+            let on_host = state.wanted_on_host();
+            let replace = |old: &mut HostVips| std::mem::replace(old, on_host) != *old;
+            self.inner.host_rules.wanted.send_if_modified(replace);
         }
 
         drop(state);
@@ -296,16 +344,24 @@ impl fmt::Debug for Inner {
 
 impl State {
     fn handle_joined(&mut self, joined: JoinedEndpoints) {
-        let mut subnets = BTreeMap::new();
         self.clients.clear();
         for endpoint in joined.values() {
-            subnets.insert(endpoint.network.clone(), endpoint.subnets.clone());
             let networks = self.clients.entry(endpoint.sandbox.clone()).or_default();
             networks.insert(endpoint.network.clone());
         }
 
-        self.balancer.handle_subnets(subnets);
         self.joined = joined;
+        self.update_subnets();
+    }
+
+    /// Tells the balancer on which networks there are clients.
+    fn update_subnets(&mut self) {
+        let mut subnets = self.exposed.clone().unwrap_or_default();
+        for endpoint in self.joined.values() {
+            subnets.insert(endpoint.network.clone(), endpoint.subnets.clone());
+        }
+
+        self.balancer.handle_subnets(subnets);
         self.is_dirty = true;
     }
 
@@ -354,6 +410,17 @@ impl State {
             wanted.insert(path.clone(), is_managed.then(|| tables.cloned().collect()));
         }
         wanted
+    }
+
+    fn wanted_on_host(&self) -> HostVips {
+        match &self.exposed {
+            Some(exposed) if exposed.is_empty() => HostVips::Hidden,
+            Some(exposed) if self.has_seen_services && self.inherited.is_empty() => {
+                let tables = exposed.keys().filter_map(|id| self.vip_tables.get(id));
+                HostVips::Exposed(tables.cloned().collect())
+            }
+            _ => HostVips::Unknown,
+        }
     }
 
     /// Returns the containers that are on a network with VIPs, with all their networks.

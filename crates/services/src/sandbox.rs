@@ -7,19 +7,21 @@
 //! incremental.
 //!
 //! When swarm abandons a task on a dead host, its conntrack entries are deleted. The next packet of
-//! each connection then matches no entry and triggers a TCP reset.
+//! each connection then matches no entry and triggers a TCP reset. Swarm may be slow to do so,
+//! or have no leader, so the tasks of a silent host are also treated as [`LostBackends`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use tracing::debug;
+use weave_firewall::lost_backends::LostBackends;
 use weave_linux::conntrack;
 use weave_linux::nftables::packet::SYN;
 use weave_linux::nftables::table::Table;
 use weave_linux::nftables::{
-    Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, NAT_PRIORITY_STEP, NftError,
-    PRIORITY_DESTINATION_NAT, Rule, Verdict,
+    Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
+    NAT_PRIORITY_STEP, NftError, PRIORITY_DESTINATION_NAT, Rule, Verdict,
 };
 
 use super::balancer::{BackendSet, VipTable};
@@ -40,6 +42,11 @@ pub(super) struct Sandbox {
     applied: Option<BTreeMap<Ipv4Addr, InstalledVip>>,
     /// Whether the namespace may differ from `applied`.
     is_suspect: bool,
+    /// The tasks that no host lists any more, although connections to them were left open, as after
+    /// a crash and a quick reboot. They are treated as lost.
+    departed: BTreeSet<Ipv4Addr>,
+    /// The tasks for which the table has the rules of [`watch_lost`].
+    watched: BTreeSet<Ipv4Addr>,
 }
 
 /// The backends of a VIP, and the map slot of each ready task.
@@ -62,6 +69,8 @@ impl Default for Sandbox {
             table: Table::new(TABLE, &[Family::Ipv4]),
             applied: None,
             is_suspect: false,
+            departed: BTreeSet::new(),
+            watched: BTreeSet::new(),
         }
     }
 }
@@ -73,6 +82,24 @@ impl Sandbox {
             is_suspect: true,
             ..Self::default()
         }
+    }
+
+    /// Like [`inherited`](Self::inherited), for a table with another name.
+    pub(super) fn with_table(name: &'static str) -> Self {
+        Self {
+            table: Table::new(name, &[Family::Ipv4]),
+            ..Self::inherited()
+        }
+    }
+
+    /// Removes the table from the calling thread's namespace, if it is there.
+    pub(super) fn remove(&mut self) -> Result<(), NftError> {
+        if self.table.exists()? {
+            self.table.remove()?;
+        }
+        self.applied = None;
+        self.is_suspect = false;
+        Ok(())
     }
 
     /// Returns whether the namespace may contain our table.
@@ -114,6 +141,18 @@ impl Sandbox {
             return Ok(());
         }
 
+        // With the new rules in place, a deleted entry cannot be recreated for the same task.
+        let affected = self.install(wanted)?;
+        let departed = self.delete_stale_entries(&affected);
+        if departed != self.departed {
+            self.departed = departed;
+            self.install(wanted)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the rules. Returns the VIPs that may now have stale conntrack entries.
+    fn install(&mut self, wanted: &VipTable) -> Result<BTreeSet<Ipv4Addr>, NftError> {
         // The flag stays set if this fails.
         self.is_suspect = true;
         let is_intact = self.table.verify();
@@ -122,7 +161,7 @@ impl Sandbox {
         if self.applied.is_none() && wanted.is_empty() && !self.table.exists()? {
             self.table.remove()?;
             self.is_suspect = false;
-            return Ok(());
+            return Ok(BTreeSet::new());
         }
 
         // Send only the differences if the table is as we left it. Otherwise, start afresh.
@@ -130,7 +169,9 @@ impl Sandbox {
         let nothing = BTreeMap::new();
         let applied = self.applied.as_ref().unwrap_or(&nothing);
         let changes = |batch: &mut Batch| plan = Plan::new(batch, applied, wanted);
-        let is_updated = is_intact && self.table.update(changes);
+        let lost = wanted.values().flat_map(|backends| &backends.lost);
+        let lost = BTreeSet::from_iter(lost.chain(&self.departed).copied());
+        let is_updated = is_intact && lost == self.watched && self.table.update(changes);
         if !is_updated {
             debug!(
                 is_intact,
@@ -139,16 +180,14 @@ impl Sandbox {
             );
             let mut batch = self.table.batch();
             create_table(&mut batch);
+            watch_lost(&mut batch, &lost);
             plan = Plan::new(&mut batch, &nothing, wanted);
             self.table.replace(&batch)?;
             self.applied = None;
+            self.watched = lost;
         }
         self.is_suspect = false;
-
-        // With the new rules in place, a deleted entry cannot be recreated for the same task.
-        let affected = self.record_applied(plan);
-        self.delete_stale_entries(&affected);
-        Ok(())
+        Ok(self.record_applied(plan))
     }
 
     /// Records a plan that the kernel has accepted. Returns the VIPs that may now have stale
@@ -169,16 +208,34 @@ impl Sandbox {
         affected
     }
 
-    /// Deletes the conntrack entries that lead from `vips` to tasks that are gone.
-    fn delete_stale_entries(&self, vips: &BTreeSet<Ipv4Addr>) {
-        if vips.is_empty() {
-            return;
+    /// Deletes the conntrack entries that lead from `vips` to tasks that are gone. Returns the
+    /// [`departed`](Self::departed) tasks of all VIPs.
+    fn delete_stale_entries(&self, vips: &BTreeSet<Ipv4Addr>) -> BTreeSet<Ipv4Addr> {
+        let mut departed = BTreeSet::new();
+        if vips.is_empty() && self.departed.is_empty() {
+            return departed;
         }
 
+        let deleted = conntrack::delete_if(|entry| {
+            let is_stale = self.is_stale(entry, vips);
+            if !is_stale {
+                departed.extend(self.departed_task(entry));
+            }
+            is_stale
+        });
         // If this fails, the entries expire after their idle timeout.
-        if let Err(error) = conntrack::delete_if(|entry| self.is_stale(entry, vips)) {
+        if let Err(error) = deleted {
             debug!(%error, "failed to delete conntrack entries of removed tasks");
         }
+        departed
+    }
+
+    /// Returns the task of an open connection to a VIP, if no host lists it.
+    fn departed_task(&self, entry: &conntrack::Entry) -> Option<Ipv4Addr> {
+        let (vip, task) = entry.ipv4_destinations()?;
+        let backends = &self.applied.as_ref()?.get(&vip)?.backends;
+        let is_listed = backends.contains(task) || backends.listed.contains(&task);
+        (entry.is_open && !entry.can_move() && !is_listed).then_some(task)
     }
 
     /// Returns whether a conntrack entry is for one of `vips`, and should be deleted.
@@ -189,10 +246,14 @@ impl Sandbox {
         };
 
         if let Some(installed) = self.applied.as_ref().and_then(|applied| applied.get(&vip)) {
-            if installed.backends.contains(task) {
+            let backends = &installed.backends;
+            if backends.ready.contains(&task) {
                 return false;
             }
-            if installed.backends.abandoned.contains(&task) {
+            if backends.stopping.contains(&task) {
+                return !entry.is_connection() && !backends.ready.is_empty();
+            }
+            if backends.abandoned.contains(&task) {
                 return true;
             }
         }
@@ -245,10 +306,12 @@ impl BackendSet {
         self.ready.contains(&task) || self.stopping.contains(&task)
     }
 
-    /// Returns whether `next` drops one of these tasks, or abandons an additional one.
+    /// Returns whether a task may have to give up connections or flows in the change to `next`.
     fn loses_task(&self, next: &Self) -> bool {
-        let mut tasks = self.ready.iter().chain(&self.stopping);
-        tasks.any(|task| !next.contains(*task)) || !next.abandoned.is_subset(&self.abandoned)
+        !self.ready.is_subset(&next.ready)
+            || !self.stopping.is_empty()
+            || !self.listed.is_subset(&next.listed)
+            || !next.abandoned.is_subset(&self.abandoned)
     }
 }
 
@@ -309,6 +372,18 @@ fn create_table(batch: &mut Batch) {
     for chain in [OUTPUT, PREROUTING] {
         batch.add_rule(chain, &Rule::new().dispatch(&destination, VIRTUAL));
     }
+}
+
+/// Adds the rules for the `lost` tasks. They see every packet, so they exist only while needed.
+fn watch_lost(batch: &mut Batch, lost: &BTreeSet<Ipv4Addr>) {
+    if lost.is_empty() {
+        return;
+    }
+
+    let through_vip = Rule::new().has_status(ConntrackStatus::DestinationNat);
+    let (source, destination) = ([Field::IPV4_SOURCE], [Field::IPV4_DESTINATION]);
+    let lost = Vec::from_iter(lost.iter().copied().map(Element::ipv4));
+    LostBackends::add(batch, through_vip, &source, &destination, &lost).add_local(batch);
 }
 
 /// Adds the commands that balance `vip` across `slots`.
@@ -552,15 +627,18 @@ mod tests {
             sandbox.apply(&vip_table(&[(2, &[3])])).unwrap();
             send();
             assert!(received(&three));
-            // A stopping task keeps its existing flows.
+            // A stopping task keeps its flows only until another is ready.
             let mut stopping = BackendSet::default();
             stopping.stopping.insert(ip(&3));
-            stopping.ready.insert(ip(&4));
-            let stopping = VipTable::from([(ip(&2), Arc::new(stopping))]);
-            sandbox.apply(&stopping).unwrap();
+            sandbox
+                .apply(&VipTable::from([(ip(&2), Arc::new(stopping.clone()))]))
+                .unwrap();
             send();
             assert!(received(&three) && !received(&four));
-            sandbox.apply(&vip_table(&[(2, &[4])])).unwrap();
+            stopping.ready.insert(ip(&4));
+            sandbox
+                .apply(&VipTable::from([(ip(&2), Arc::new(stopping))]))
+                .unwrap();
             send();
             assert!(!received(&three) && received(&four));
             // A flow that starts while there is no task reaches one that appears later.

@@ -39,8 +39,6 @@ const UNPROTECTED_SINCE: (u16, u16) = (28, 0);
 const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv";
 const UNPROTECTED: &str = "nat-unprotected";
 
-const SUBJECT: &str = "uplink network";
-
 #[derive(Debug, Error)]
 enum UplinkError {
     #[error(transparent)]
@@ -70,6 +68,7 @@ pub(super) async fn maintain(deps: Dependencies) {
         return;
     }
 
+    let source = deps.warnings.source("uplink network");
     // The mirror may not have seen a network that has only just been created.
     let mut may_exist = false;
     // The warning about a dual-stack network that Docker has refused. IPv4 must not depend on that.
@@ -112,14 +111,14 @@ pub(super) async fn maintain(deps: Dependencies) {
                     // The earlier IPv6 failure may have had the same cause, so try IPv6 again.
                     without_ipv6 = None;
                     debug!(%error, "failed to update the network {UPLINK_NETWORK}");
-                    deps.warnings.note(SUBJECT, warning(wanted, &error));
+                    source.replace(warning(wanted, &error));
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
         }
         may_exist = wanted != UplinkNetwork::Absent;
-        deps.warnings.note(SUBJECT, without_ipv6.clone());
+        source.replace(without_ipv6.clone());
 
         let changed = tokio::select! {
             changed = uplink.wait_for(|uplink| uplink.requested() != requested) => changed.map(drop),

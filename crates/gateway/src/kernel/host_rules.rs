@@ -13,8 +13,8 @@ use weave_linux::interfaces::{EXPOSED_INTERFACE, HAIRPIN_BRIDGE, UPLINK_BRIDGE};
 use weave_linux::ip_version::{IpVersion, LINK_LOCAL};
 use weave_linux::nftables::packet::SYN;
 use weave_linux::nftables::{
-    Batch, ChainKind, ConntrackStatus, Data, Element, Field, Hook, KeyType, NAT_PRIORITY_STEP,
-    PRIORITY_DESTINATION_NAT, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, octets,
+    Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
+    NAT_PRIORITY_STEP, PRIORITY_DESTINATION_NAT, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, octets,
 };
 use weave_policy::Protocol;
 
@@ -49,8 +49,8 @@ pub(crate) fn none() -> Rules {
     Rules::new(PUBLISHED)
 }
 
-/// Returns the contents of the table. `limit` is the number of connections that one port may have.
-pub(crate) fn rules(layouts: &[Layout], open: &Translations, limit: u32) -> Rules {
+/// Returns the contents of the table. `table_size` is that of the conntrack table.
+pub(crate) fn rules(layouts: &[Layout], open: &Translations, table_size: u32) -> Rules {
     let mut rules = none();
     if layouts.is_empty() {
         return rules;
@@ -76,8 +76,13 @@ pub(crate) fn rules(layouts: &[Layout], open: &Translations, limit: u32) -> Rule
             }
             choose_link(batch, version);
             notice_diversions(batch, version);
-            finish_requests(batch, version, limit);
+            finish_requests(batch, version);
         }
+    }
+
+    if !open.sockets.is_empty() {
+        rules.begin(Family::Inet);
+        limit_connections(&mut rules.batch, layouts, table_size);
     }
     rules
 }
@@ -286,8 +291,18 @@ fn notice_diversions(batch: &mut Batch, version: IpVersion) {
     }
 }
 
-/// Applies the connection limit, and SNATs only the clients that a reply could not otherwise reach.
-fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
+/// Limits the connections to the gateways, ahead of the chains that translate their sources.
+fn limit_connections(batch: &mut Batch, layouts: &[Layout], table_size: u32) {
+    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, UPLINK_BRIDGE);
+    let priority = PRIORITY_SOURCE_NAT - 2 * NAT_PRIORITY_STEP;
+    limit::add_pool(batch, (Hook::Postrouting, priority), to_gateway, table_size);
+    for reserve in limit::host_reserves(layouts, table_size).values() {
+        reserve.add_to(batch);
+    }
+}
+
+/// SNATs only the clients that a reply could not otherwise reach.
+fn finish_requests(batch: &mut Batch, version: IpVersion) {
     let destination = version.destination();
     let range = gateway_range(version);
     let by_others = Rule::new()
@@ -299,11 +314,7 @@ fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
     batch.add_base_chain("input", ChainKind::Nat, Hook::Input, priority);
     batch.add_rules("input", [diverted.clone(), by_others.jump(REDIRECTED)]);
 
-    limit::add_refusals(batch, &version.destination_socket());
-    let over_limit = limit::enforce(batch, "connections", &[destination], limit);
-    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, UPLINK_BRIDGE);
-    let mut rules = vec![diverted, to_gateway.and(&over_limit)];
-
+    let mut rules = vec![diverted];
     let hairpin = Rule::new().named(&Field::OUTPUT_INTERFACE, HAIRPIN_BRIDGE);
     if version == IpVersion::V4 {
         let from_loopback = hairpin

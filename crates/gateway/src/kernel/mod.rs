@@ -8,6 +8,7 @@ pub mod iptables;
 pub(super) mod limit;
 mod namespace;
 pub(super) mod probe;
+mod resets;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -27,11 +28,10 @@ use weave_linux::ip_version::IpVersion;
 use weave_linux::netlink::Netlink;
 use weave_linux::netns::NetNs;
 use weave_linux::nftables::table::Table;
-use weave_linux::nftables::{self, Connection, NftError};
+use weave_linux::nftables::{self, Connection, Family, NftError};
 use weave_linux::{conntrack, interfaces, route};
 
 use self::host_rules::{DIVERTED, PROBES, REDIRECTED};
-use self::limit::OVER_LIMIT;
 pub(super) use self::namespace::name as namespace_name;
 use self::namespace::{NAME_PREFIX, Namespace, Surroundings, segment_port};
 use self::probe::Probes;
@@ -174,14 +174,14 @@ impl Kernel {
     }
 
     /// Makes the kernel match the layouts. A gateway that cannot be set up or removed does not affect
-    /// the others. `limit` is the number of connections that one port may have.
+    /// the others. `table_size` is that of the conntrack tables.
     ///
     /// # Errors
     /// Fails if a part that all gateways share cannot be set up.
     pub(super) fn apply(
         &mut self,
         layouts: &[Layout],
-        limit: u32,
+        table_size: u32,
         extent: Extent,
     ) -> Result<Results, GatewayError> {
         // The guard comes first, so that no gateway is ever open to its whole segment.
@@ -198,7 +198,7 @@ impl Kernel {
                 hairpin.apply(&self.host, in_host, layouts)?,
             ];
             for layout in layouts {
-                let result = self.apply_gateway(bridges, layout, limit, extent);
+                let result = self.apply_gateway(bridges, layout, table_size, extent);
                 let namespace = self.gateways.get(&layout.slot).and_then(Option::as_ref);
                 let condition = GatewayCondition {
                     transit_mtu: namespace.and_then(|namespace| namespace.transit_mtu),
@@ -209,7 +209,7 @@ impl Kernel {
         }
 
         let open = Translations::of(layouts);
-        if let Err(error) = (self.install_rules)(host_rules::rules(layouts, &open, limit)) {
+        if let Err(error) = (self.install_rules)(host_rules::rules(layouts, &open, table_size)) {
             results.host_rules = Some(error.into());
             return Ok(results);
         }
@@ -236,27 +236,28 @@ impl Kernel {
         may_probe: bool,
     ) -> Result<Findings, NftError> {
         let connection = Connection::open()?;
-        let on_host = |set| counts(&connection, PUBLISHED, set);
+        let on_host = |set: &str| {
+            counts(&connection, PUBLISHED, |version| {
+                (version.family(), set.to_owned())
+            })
+        };
         let sockets = |counts: Vec<(Vec<u8>, u64)>| {
             let counts = counts.into_iter();
             counts.filter_map(|(key, count)| Some((Socket::from_key(&key)?, count)))
         };
 
         let mut findings = Findings::default();
-        for (socket, count) in sockets(on_host(OVER_LIMIT)?) {
-            if let Some(frontend) = layouts.iter().find_map(|l| l.frontend(socket.address)) {
-                *findings.over_limit.entry(frontend.port).or_default() += count;
+        let over_limit = |version| (Family::Inet, limit::over_limit(version));
+        let mut dropped = counts(&connection, PUBLISHED, over_limit)?;
+        for layout in layouts.iter().filter(|l| l.transit.is_some()) {
+            if let Some(Some(gateway)) = self.gateways.get(&layout.slot) {
+                let connection = Connection::open_in(&gateway.namespace)?;
+                dropped.extend(counts(&connection, rules::TABLE, over_limit)?);
             }
         }
-        for layout in layouts.iter().filter(|l| !l.arrivals.is_empty()) {
-            let Some(Some(gateway)) = self.gateways.get(&layout.slot) else {
-                continue;
-            };
-            let connection = Connection::open_in(&gateway.namespace)?;
-            for (socket, count) in sockets(counts(&connection, rules::TABLE, OVER_LIMIT)?) {
-                if let Some(arrival) = layout.arrivals.get(&socket) {
-                    *findings.over_limit.entry(arrival.port).or_default() += count;
-                }
+        for (socket, count) in sockets(dropped) {
+            if let Some(port) = layouts.iter().find_map(|layout| layout.port_at(&socket)) {
+                *findings.over_limit.entry(port).or_default() += count;
             }
         }
 
@@ -330,30 +331,31 @@ impl Kernel {
         &mut self,
         bridges: [u32; 2],
         layout: &Layout,
-        limit: u32,
+        table_size: u32,
         extent: Extent,
     ) -> Result<(), GatewayError> {
         let namespace = match self.gateways.entry(layout.slot).or_default() {
             Some(namespace) => namespace,
             none => none.insert(Namespace::open(&self.around.run_dir, layout.slot)?),
         };
-        if extent == Extent::Changed && namespace.is_up_to_date(layout, limit) {
+        if extent == Extent::Changed && namespace.is_up_to_date(layout, table_size) {
             return Ok(());
         }
-        namespace.apply(&mut self.around, bridges, layout, limit)
+        namespace.apply(&mut self.around, bridges, layout, table_size)
     }
 }
 
-/// Returns the keys of a set with their packet counts, for both IP versions. A missing set counts
-/// as empty, because sets are created only where they are needed.
+/// Returns the keys of a set with their packet counts, for both IP versions. `set` gives its
+/// family and name. A missing set counts as empty, because sets are created only where they are needed.
 fn counts(
     connection: &Connection,
     table: &str,
-    set: &str,
+    set: impl Fn(IpVersion) -> (Family, String),
 ) -> Result<Vec<(Vec<u8>, u64)>, NftError> {
     let mut counts = Vec::new();
     for version in IpVersion::BOTH {
-        let elements = match connection.counters(version.family(), table, set) {
+        let (family, set) = set(version);
+        let elements = match connection.counters(family, table, &set) {
             Err(error) if error.is_missing() => continue,
             elements => elements?.into_iter(),
         };

@@ -36,7 +36,8 @@ pub(super) const NAME_PREFIX: &str = "weave-gw";
 /// The parameters that make the namespace a router.
 const FORWARDING: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
 
-/// Disabled, because a stray TCP segment would otherwise be tracked as a connection for five days.
+/// Enabled, so that the rules can tell a segment of a forgotten connection, which deserves a reset,
+/// from one that is merely outside its window.
 const LOOSE_TRACKING: &str = "net/netfilter/nf_conntrack_tcp_loose";
 
 /// Disabled, because most denied datagrams would otherwise get no ICMP error, and their senders
@@ -88,8 +89,8 @@ pub(super) struct Namespace {
     routing: Routing,
     /// The layout against which the conntrack entries were last checked.
     tracked: Option<Layout>,
-    /// The limit of the last update, if that has succeeded. `tracked` is then its layout.
-    applied_limit: Option<u32>,
+    /// The table size of the last update, if that has succeeded. `tracked` is then its layout.
+    applied_table_size: Option<u32>,
     /// The MTU of the interface on the transit segment, in bytes.
     pub transit_mtu: Option<u16>,
 }
@@ -99,8 +100,7 @@ impl Namespace {
     pub(super) fn open(run_dir: &Path, slot: Slot) -> Result<Self, GatewayError> {
         let namespace = NetNs::persistent(run_dir, &name(slot))?;
 
-        let mut disabled = vec![LOOSE_TRACKING.to_owned()];
-        disabled.extend(ICMP_RATE_LIMITS.map(str::to_owned));
+        let mut disabled = Vec::from(ICMP_RATE_LIMITS.map(str::to_owned));
         for (family, parameter) in DISABLED {
             for devices in ["all", "default"] {
                 disabled.push(format!("net/{family}/conf/{devices}/{parameter}"));
@@ -117,7 +117,7 @@ impl Namespace {
             routing: Routing::open(&namespace)?,
             namespace,
             tracked: None,
-            applied_limit: None,
+            applied_table_size: None,
             transit_mtu: None,
         })
     }
@@ -134,25 +134,25 @@ impl Namespace {
 
     /// Returns whether the last call to [`apply`](Self::apply) has left nothing to do for these
     /// arguments.
-    pub(super) fn is_up_to_date(&self, layout: &Layout, limit: u32) -> bool {
-        self.applied_limit == Some(limit)
+    pub(super) fn is_up_to_date(&self, layout: &Layout, table_size: u32) -> bool {
+        self.applied_table_size == Some(table_size)
             && self.transit_mtu.is_some() == layout.transit.is_some()
             && self.tracked.as_ref() == Some(layout)
     }
 
     /// Makes the gateway match its layout, and repairs what other programs have changed. The
-    /// array has the indexes of the links' bridges, and `limit` is the number of connections per
-    /// port.
+    /// array has the indexes of the links' bridges, and `table_size` is that of the conntrack
+    /// table.
     pub(super) fn apply(
         &mut self,
         around: &mut Surroundings,
         [uplink, hairpin]: [u32; 2],
         layout: &Layout,
-        limit: u32,
+        table_size: u32,
     ) -> Result<(), GatewayError> {
         debug_assert_eq!(layout.slot, self.slot);
-        let is_changed = !self.is_up_to_date(layout, limit);
-        self.applied_limit = None;
+        let is_changed = !self.is_up_to_date(layout, table_size);
+        self.applied_table_size = None;
 
         self.namespace.keep(&around.run_dir, &name(self.slot))?;
         self.set_parameters()?;
@@ -173,8 +173,9 @@ impl Namespace {
             self.egress.ensure(egress::common(layout), containers)?;
         }
         if is_changed || !self.table.verify() {
-            let common = rules::common(layout, around.mesh_ports);
-            self.table.ensure(common, rules::ports(layout, limit))?;
+            let common = rules::common(layout, around.mesh_ports, table_size);
+            self.table
+                .ensure(common, rules::ports(layout, table_size))?;
         }
 
         let routing = layout.routing(interfaces);
@@ -183,12 +184,13 @@ impl Namespace {
         if is_changed {
             self.forget_stale_connections(layout)?;
         }
-        self.applied_limit = Some(limit);
+        self.applied_table_size = Some(table_size);
         Ok(())
     }
 
     fn set_parameters(&self) -> io::Result<()> {
         let mut parameters = Vec::from(FORWARDING.map(|name| (name.to_owned(), 1)));
+        parameters.push((LOOSE_TRACKING.to_owned(), 1));
         for name in TRACKING.map(|name| format!("net/netfilter/{name}")) {
             parameters.extend(sysctl::number(&name).map(|value| (name, value)));
         }

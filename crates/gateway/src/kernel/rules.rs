@@ -12,18 +12,20 @@ use weave_linux::ip_version::IpVersion;
 use weave_linux::nftables::packet::{ACK, RST, SYN, TCP, UDP};
 use weave_linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
-    PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT,
-    Part, Rule, Verdict,
+    NAT_PRIORITY_STEP, PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW,
+    PRIORITY_SOURCE_NAT, Part, Rule, Verdict,
 };
 use weave_linux::user_namespace;
 use weave_policy::Protocol;
 
-use super::limit;
+use super::limit::{self, Reserve};
+use super::resets;
 use crate::addresses::{Link, Slot, Station};
+use crate::label::PublishedPort;
 use crate::layout::{self, Arrival, Frontend, Layout, Socket};
 
 pub(super) const TABLE: &str = "weave-router";
-pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6];
+pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6, Family::Inet];
 
 /// The names of a gateway's interfaces. The interfaces that lead to the host have a common prefix.
 const HOST_PREFIX: &str = "host-";
@@ -60,25 +62,30 @@ pub(super) enum PortKey {
     Frontend(IpVersion, Slot),
     /// The protocol and the first number of the port.
     Arrivals(IpVersion, Protocol, u16),
+    Reserve(PublishedPort),
+    Lost(IpVersion),
 }
 
-/// What the chains of one published port are derived from, in one IP version.
+/// What the chains that come and go with published ports are derived from.
 #[derive(Debug, PartialEq)]
 pub(super) enum PortRules {
     /// For connections from the host.
     Frontend(Frontend),
-    /// For connections from other gateways, which share a `limit`. There is at least one socket.
-    Arrivals {
-        sockets: Vec<(Socket, Arrival)>,
-        limit: u32,
-    },
+    /// For connections from other gateways. There is at least one socket.
+    Arrivals(Vec<(Socket, Arrival)>),
+    /// For connections from both, once the conntrack table is running out.
+    Reserve(Reserve),
+    /// For connections to [`Layout::lost`].
+    Lost(IpVersion, BTreeSet<Socket>),
 }
 
 impl Part for PortRules {
     fn add_to(&self, batch: &mut Batch) {
         match self {
             Self::Frontend(frontend) => choose_backend(batch, frontend),
-            Self::Arrivals { sockets, limit } => deliver_arrivals(batch, sockets, *limit),
+            Self::Arrivals(sockets) => deliver_arrivals(batch, sockets),
+            Self::Reserve(reserve) => reserve.add_to(batch),
+            Self::Lost(version, sockets) => resets::watch_lost(batch, *version, sockets),
         }
     }
 }
@@ -91,9 +98,8 @@ pub(super) fn interface(link: Link) -> &'static str {
     }
 }
 
-/// Returns the parts of the table. `limit` is the number of connections that one port may get from
-/// other hosts.
-pub(super) fn ports(layout: &Layout, limit: u32) -> BTreeMap<PortKey, PortRules> {
+/// Returns the parts of the table. `table_size` is that of the conntrack table.
+pub(super) fn ports(layout: &Layout, table_size: u32) -> BTreeMap<PortKey, PortRules> {
     let mut arrivals = BTreeMap::<_, Vec<_>>::new();
     for (&socket, &arrival) in &layout.arrivals {
         let port = arrival.port;
@@ -103,17 +109,27 @@ pub(super) fn ports(layout: &Layout, limit: u32) -> BTreeMap<PortKey, PortRules>
 
     let mut parts = BTreeMap::new();
     for (key, sockets) in arrivals {
-        parts.insert(key, PortRules::Arrivals { sockets, limit });
+        parts.insert(key, PortRules::Arrivals(sockets));
     }
     for frontend in layout.open_frontends() {
         let key = PortKey::Frontend(frontend.version, frontend.slot);
         parts.insert(key, PortRules::Frontend(frontend.clone()));
     }
+    for (port, reserve) in limit::gateway_reserves(layout, table_size) {
+        parts.insert(PortKey::Reserve(port), PortRules::Reserve(reserve));
+    }
+    for &version in layout.versions() {
+        let mut lost = layout.lost.clone();
+        lost.retain(|socket| version.has(socket.address));
+        if !lost.is_empty() {
+            parts.insert(PortKey::Lost(version), PortRules::Lost(version, lost));
+        }
+    }
     parts
 }
 
 /// Returns the table without its [`ports`]. `mesh` are the ports that containers must not reach.
-pub(super) fn common(layout: &Layout, mesh: MeshPorts) -> Batch {
+pub(super) fn common(layout: &Layout, mesh: MeshPorts, table_size: u32) -> Batch {
     let mut batch = Batch::new(Family::Ipv4, TABLE);
     for &version in layout.versions() {
         batch.family = version.family();
@@ -123,12 +139,24 @@ pub(super) fn common(layout: &Layout, mesh: MeshPorts) -> Batch {
         filter(&mut batch, layout, version);
         translate_sources(&mut batch, layout, version);
         close_mesh_ports(&mut batch, mesh);
+        resets::route_resets(&mut batch);
 
         // In a user namespace, newer kernels reject every rule that changes a packet.
         if user_namespace::is_initial() {
             hide_hop(&mut batch, version);
         }
     }
+
+    batch.family = Family::Inet;
+    batch.add_table();
+    let inbound = Rule::new().not_named(&Field::INPUT_INTERFACE, SEGMENT);
+    let priority = PRIORITY_DESTINATION_NAT - NAT_PRIORITY_STEP;
+    limit::add_pool(
+        &mut batch,
+        (Hook::Prerouting, priority),
+        inbound,
+        table_size,
+    );
     batch
 }
 
@@ -148,6 +176,12 @@ fn remember_senders(batch: &mut Batch) {
         PRIORITY_MANGLE,
     );
     let mut rules = vec![reply().copy_to_mark(&Field::CONNTRACK_MARK).accept()];
+
+    // A stray segment must not be tracked as a connection for five days. `filter` resets those
+    // from the host.
+    let from_elsewhere = Rule::new().name_lacks_prefix(&Field::INPUT_INTERFACE, HOST_PREFIX);
+    rules.push(stray_segment().and(&from_elsewhere).count_and_drop());
+
     let links = Link::ALL.map(|link| (interface(link), Field::number(layout::mark(link))));
     for (interface, mark) in links.into_iter().chain([(TRANSIT, sender)]) {
         rules.push(state(NEW).and(&from(interface)).set_conntrack_mark(&mark));
@@ -165,7 +199,6 @@ fn dispatch_to_ports(batch: &mut Batch, version: IpVersion) {
 
     let priority = PRIORITY_DESTINATION_NAT;
     batch.add_base_chain("destinations", ChainKind::Nat, Hook::Prerouting, priority);
-    limit::add_refusals(batch, &socket);
     batch.add_rules(
         "destinations",
         [
@@ -217,7 +250,7 @@ fn random_choice(backends: &[Socket], is_range: bool) -> Vec<Rule> {
 }
 
 /// Translates the transit ports of a port's local backends.
-fn deliver_arrivals(batch: &mut Batch, sockets: &[(Socket, Arrival)], limit: u32) {
+fn deliver_arrivals(batch: &mut Batch, sockets: &[(Socket, Arrival)]) {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for (socket, arrival) in sockets {
         batch.family = IpVersion::of(socket.address).family();
@@ -228,9 +261,6 @@ fn deliver_arrivals(batch: &mut Batch, sockets: &[(Socket, Arrival)], limit: u32
 
     for (index, ((port, translation), sockets)) in groups.into_iter().enumerate() {
         let name = format!("{}-{}", port.protocol as u8, port.first);
-
-        // Each host that opens the port enforces its own limit. This limit bounds their total.
-        let over_limit = limit::enforce(batch, &format!("connections-{name}"), &[], limit);
         let deliver = match translation {
             Some(backend) => Rule::new().dnat_to(backend.address, backend.port),
             None => Rule::new().accept(),
@@ -238,7 +268,7 @@ fn deliver_arrivals(batch: &mut Batch, sockets: &[(Socket, Arrival)], limit: u32
 
         let chain = format!("arrival-{name}-{index}");
         batch.add_chain(&chain);
-        batch.add_rules(&chain, [over_limit, deliver]);
+        batch.add_rule(&chain, &deliver);
 
         let goto = Data::Verdict(Verdict::Goto(chain));
         let elements = sockets.into_iter().map(|socket| socket.to(goto.clone()));
@@ -280,7 +310,18 @@ fn filter(batch: &mut Batch, layout: &Layout, version: IpVersion) {
         .and(&to(UPLINK))
         .not_in_subnet(&version.destination(), version.loopback());
 
-    let mut rules = vec![from_host().and(&to_host()).count_and_drop()];
+    let mut rules = vec![
+        // The connection's entry was deleted when its container left this host.
+        stray_segment().reset(),
+    ];
+
+    // The connections to a departed backend are reset. If its route has gone too, their packets take
+    // the default route back to the host, and must be caught before the rule that drops those.
+    let to_departed = from_host().and(&is_translated).tcp_flags(SYN, 0);
+    if !layout.may_lack_targets {
+        rules.push(to_departed.clone().and(&to_host()).reset());
+    }
+    rules.push(from_host().and(&to_host()).count_and_drop());
     for interface in [SEGMENT, TRANSIT] {
         rules.push(from(interface).and(&to(interface)).count_and_drop());
     }
@@ -297,8 +338,11 @@ fn filter(batch: &mut Batch, layout: &Layout, version: IpVersion) {
         // Every packet is checked, because a connection can outlive its backend.
         from_host().and(&is_translated).and(&to_target).accept(),
         from(TRANSIT).and(&to(SEGMENT)).and(&to_target).accept(),
-        Rule::new().count_and_drop(),
     ]);
+    if !layout.may_lack_targets {
+        rules.push(to_departed.reset());
+    }
+    rules.push(Rule::new().count_and_drop());
     batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_FILTER);
     batch.add_rules("forward", rules);
 }
@@ -396,6 +440,11 @@ fn from_host() -> Rule {
 
 fn to_host() -> Rule {
     Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, HOST_PREFIX)
+}
+
+/// Matches a TCP segment in the middle of a connection that has no conntrack entry.
+fn stray_segment() -> Rule {
+    state(NEW).tcp_flags(SYN, 0)
 }
 
 fn reply() -> Rule {

@@ -73,7 +73,7 @@ struct Host {
     /// The namespace of the segments' bridges.
     weave: NetNs,
     run_dir: TempDir,
-    limit: Cell<u32>,
+    table_size: Cell<u32>,
 }
 
 impl Lab {
@@ -136,7 +136,7 @@ impl Host {
             namespace,
             weave: NetNs::anonymous().unwrap(),
             run_dir: tempfile::tempdir().unwrap(),
-            limit: Cell::new(65_536),
+            table_size: Cell::new(65_536),
         }
     }
 
@@ -216,9 +216,9 @@ impl Host {
 
     /// Like [`apply`](Self::apply), with a daemon that keeps running between the updates.
     fn apply_in_turn(&self, updates: &[&[Layout]]) {
-        self.with_kernel(|kernel, limit| {
+        self.with_kernel(|kernel, table_size| {
             for layouts in updates {
-                apply(kernel, layouts, limit);
+                apply(kernel, layouts, table_size);
             }
         });
     }
@@ -226,16 +226,16 @@ impl Host {
     /// Calls `f` in the host's namespace, with the kernel of a daemon that has just started.
     fn with_kernel(&self, f: impl FnOnce(&mut Kernel, u32) + Send) {
         let (run_dir, weave) = (self.run_dir.path().to_owned(), &self.weave);
-        let limit = self.limit.get();
+        let table_size = self.table_size.get();
         let open = || Kernel::open(run_dir, weave, MESH, install).unwrap();
-        self.namespace.run(|| f(&mut open(), limit)).unwrap();
+        self.namespace.run(|| f(&mut open(), table_size)).unwrap();
     }
 
     /// Waits until a daemon with the usual layout finds what `is_expected` accepts.
     fn wait_for_findings(&self, is_expected: impl Fn(&Findings) -> bool + Sync) {
         let layouts = [self.layout()];
-        self.with_kernel(|kernel, limit| {
-            apply(kernel, &layouts, limit);
+        self.with_kernel(|kernel, table_size| {
+            apply(kernel, &layouts, table_size);
             eventually(|| is_expected(&kernel.inspect(&layouts, true).unwrap()));
         });
     }
@@ -385,8 +385,12 @@ fn kernel_state(host: &Host) -> BTreeSet<String> {
     objects
 }
 
-fn apply(kernel: &mut Kernel, layouts: &[Layout], limit: u32) {
-    for (outcome, result) in kernel.apply(layouts, limit, Extent::All).unwrap().gateways {
+fn apply(kernel: &mut Kernel, layouts: &[Layout], table_size: u32) {
+    for (outcome, result) in kernel
+        .apply(layouts, table_size, Extent::All)
+        .unwrap()
+        .gateways
+    {
         result.unwrap();
         assert_eq!(outcome.transit_mtu, Some(MTU));
     }
@@ -446,7 +450,7 @@ fn connect(first: &NetNs, first_name: &str, second: &NetNs, second_name: &str) {
 
 /// Bypasses the host's tables, which all tests in the process would share.
 fn install(rules: Rules) -> Result<(), NftError> {
-    Table::new(PUBLISHED, &[Family::Ipv4, Family::Ipv6]).replace(&rules.contents())
+    Table::new(PUBLISHED, &Family::ALL).replace(&rules.contents())
 }
 
 fn run(namespace: &NetNs, script: &str) -> String {
@@ -875,32 +879,120 @@ fn a_flow_follows_a_port_that_closes_and_opens() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_port_at_its_limit_leaves_the_others_open() {
-    // The first has the limit on the host, and the second that in the backend's gateway.
+fn a_busy_port_gets_most_of_the_table_and_leaves_the_others_open() {
+    const TABLE_SIZE: u32 = 400;
+
+    // The first has the small table on the host, and the second in the backend's gateway.
     for limited in 0..2 {
         let lab = Lab::new();
         let host = &lab.hosts[limited];
-        host.limit.set(1);
+        let timeout = "sysctl -qw net.netfilter.nf_conntrack_udp_timeout=3600";
+        run(&host.namespace, timeout);
+        host.table_size.set(TABLE_SIZE);
         host.apply(&[host.layout()]);
 
-        let frontend = lab.hosts[0].frontend(IpVersion::V4);
-        let _servers = (
-            lab.tcp_server(),
-            udp_socket(&lab.container, ANY, TARGET_PORT),
-        );
-        let client = &lab.client;
+        let frontends = IpVersion::BOTH.map(|version| lab.hosts[0].frontend(version));
+        let _tcp_server = lab.tcp_server();
+        let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+        let flow = |number: u32| {
+            let client = udp_socket(&lab.client, ANY, 10_000 + number as u16);
+            (client, number.to_be_bytes(), frontends[number as usize % 2])
+        };
+
+        for (client, payload, frontend) in (0..TABLE_SIZE * 4 / 5).map(flow) {
+            deliver(&client, &payload, frontend, &server);
+        }
+        for (client, payload, frontend) in (TABLE_SIZE..TABLE_SIZE * 2).map(flow) {
+            client.send_to(&payload, frontend).unwrap();
+        }
+
         host.wait_for_findings(|findings| {
-            let send = || {
-                for _ in 0..100 {
-                    let socket = UdpSocket::bind((ANY, 0)).unwrap();
-                    socket.send_to(b"", frontend).unwrap();
-                }
-            };
-            client.run(send).unwrap();
             findings.over_limit.keys().eq([&"443/udp".parse().unwrap()])
         });
-        lab.tcp_client(frontend);
+        for frontend in frontends {
+            lab.tcp_client(frontend);
+        }
+
+        let count = "cat /proc/sys/net/netfilter/nf_conntrack_count";
+        let tracked: u32 = run(&host.gateway(), count).trim().parse().unwrap();
+        assert!(tracked < TABLE_SIZE, "{tracked}");
     }
+}
+
+/// Connects to `host` from outside and from the host itself, in both versions of IP. Returns both
+/// ends of each connection.
+fn connect_in_all_ways(lab: &Lab, host: &Host) -> Vec<(TcpStream, TcpStream)> {
+    // Resets must take the link of their connection to pass this.
+    run(&host.namespace, "sysctl -qw net.ipv4.conf.all.rp_filter=1");
+
+    let server = lab.tcp_server();
+    let mut connections = Vec::new();
+    for namespace in [&lab.client, &host.namespace] {
+        for version in IpVersion::BOTH {
+            let frontend = host.frontend(version);
+            let connect = || TcpStream::connect_timeout(&frontend, TIMEOUT);
+            let client = namespace.run(connect).unwrap().unwrap();
+            connections.push((client, server.accept().unwrap().0));
+        }
+    }
+    connections
+}
+
+fn assert_all_reset(connections: &[(TcpStream, TcpStream)]) {
+    for (client, _) in connections {
+        (&*client).write_all(b"hello").unwrap();
+    }
+    for (client, _) in connections {
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let error = (&*client).read(&mut [0]).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{client:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_to_a_lost_host_are_reset_only_once_it_stops_responding() {
+    let lab = Lab::new();
+    let host = &lab.hosts[0];
+    let connections = connect_in_all_ways(&lab, host);
+
+    let mut layout = host.layout();
+    layout.lost.clone_from(&layout.targets);
+    host.apply(&[layout]);
+    for _ in 0..2 {
+        for (client, accepted) in &connections {
+            transfer(client, accepted);
+            transfer(accepted, client);
+        }
+
+        // An idle connection is no sign of death.
+        let trusted = "nft list set ip weave-router trusted; nft list set ip6 weave-router trusted";
+        eventually(|| !run(&host.gateway(), trusted).contains("elements"));
+    }
+
+    let silence = "add table inet test; add chain inet test silence { type filter hook prerouting priority -400; policy drop; }";
+    run(&lab.hosts[1].gateway(), &format!("nft '{silence}'"));
+    assert_all_reset(&connections);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_to_a_backend_that_has_vanished_are_reset() {
+    let lab = Lab::new();
+    let [entry, host] = &lab.hosts;
+    let connections = connect_in_all_ways(&lab, entry);
+    let mut layout = entry.layout();
+    layout.targets.clear();
+    entry.apply(&[layout]);
+    assert_all_reset(&connections);
+
+    // On its own host, the next container has already taken over its address.
+    drop(connections);
+    let connections = connect_in_all_ways(&lab, host);
+    let mut next = host.layout();
+    next.containers[0].outside = Slot(OUTSIDE.0 + 1);
+    host.apply_in_turn(&[&[host.layout()], &[next]]);
+    assert_all_reset(&connections);
 }
 
 #[test]
@@ -969,8 +1061,8 @@ fn lost_routes_and_forwarding_are_restored() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
     let (layouts, gateway) = ([host.layout()], host.gateway());
-    host.with_kernel(|kernel, limit| {
-        apply(kernel, &layouts, limit);
+    host.with_kernel(|kernel, table_size| {
+        apply(kernel, &layouts, table_size);
         sh("ip link set weave-gw down; ip link set weave-gw up");
         run(
             &gateway,
@@ -980,7 +1072,7 @@ fn lost_routes_and_forwarding_are_restored() {
             &gateway,
             "sysctl -qw net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0",
         );
-        apply(kernel, &layouts, limit);
+        apply(kernel, &layouts, table_size);
     });
 
     let _server = lab.tcp_server();
@@ -995,10 +1087,10 @@ fn replaced_routes_are_restored() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
     let (layouts, gateway) = ([host.layout()], host.gateway());
-    host.with_kernel(|kernel, limit| {
+    host.with_kernel(|kernel, table_size| {
         for version in ["-4", "-6"] {
-            apply(kernel, &layouts, limit);
-            apply(kernel, &layouts, limit);
+            apply(kernel, &layouts, table_size);
+            apply(kernel, &layouts, table_size);
             let list = format!("ip {version} route show default");
             let before = run(&gateway, &list);
 
@@ -1006,7 +1098,7 @@ fn replaced_routes_are_restored() {
                 &gateway,
                 &format!("ip {version} route replace blackhole default"),
             );
-            apply(kernel, &layouts, limit);
+            apply(kernel, &layouts, table_size);
             assert_eq!(run(&gateway, &list), before);
         }
     });
@@ -1029,11 +1121,11 @@ fn any_sequence_of_updates_equals_a_new_gateway() {
                 "nft --stateless --handle list chain ip weave-router forward",
             )
         };
-        updated.with_kernel(|kernel, limit| {
-            apply(kernel, &updates[0], limit);
+        updated.with_kernel(|kernel, table_size| {
+            apply(kernel, &updates[0], table_size);
             let first = handle();
             for layouts in &updates {
-                let results = kernel.apply(layouts, limit, Extent::Changed).unwrap();
+                let results = kernel.apply(layouts, table_size, Extent::Changed).unwrap();
                 assert!(results.gateways[0].1.is_ok(), "seed {seed}: {results:?}");
             }
             assert_eq!(handle(), first, "seed {seed}");

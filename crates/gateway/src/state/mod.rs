@@ -30,7 +30,7 @@ use weave_linux::ip_version::IpVersion;
 use weave_mesh::{MeshEvent, Presence, Records};
 use weave_network::record::Record;
 use weave_network::{EndpointPort, EndpointPorts};
-use weave_policy::{Allowlist, NonPublic};
+use weave_policy::{Allowlist, NonPublic, Protocol};
 
 use self::ports::{ClaimKey, Distance, Located, Publication};
 use self::ranks::{Ranks, current_claimants};
@@ -145,6 +145,8 @@ pub(super) struct State {
     /// The ports that other hosts open for containers elsewhere.
     accepted: BTreeMap<PeerId, Vec<PortRange>>,
     reachable: BTreeSet<PeerId>,
+    /// The hosts whose records this daemon has had with another presence than those from its cache.
+    judged: BTreeSet<PeerId>,
 
     ranks: Ranks,
     addresses: Vec<OwnAddress>,
@@ -169,6 +171,7 @@ impl State {
             remote: BTreeMap::new(),
             accepted: BTreeMap::new(),
             reachable: BTreeSet::new(),
+            judged: BTreeSet::new(),
 
             ranks,
             addresses: Vec::new(),
@@ -292,6 +295,23 @@ impl State {
         is_changed
     }
 
+    pub(super) fn ready_endpoints(&self) -> BTreeSet<EndpointId> {
+        let all = self.stored.routed.iter();
+        let ready = all.filter(|(_, routed)| routed.backend.is_ready);
+        ready.map(|(endpoint, _)| endpoint.clone()).collect()
+    }
+
+    /// Notes that these containers cannot serve. Returns whether that is news.
+    pub(super) fn handle_ended(&mut self, endpoints: &BTreeSet<EndpointId>) -> bool {
+        let mut is_changed = false;
+        for endpoint in endpoints {
+            if let Some(routed) = self.stored.routed.get_mut(endpoint) {
+                is_changed |= std::mem::take(&mut routed.backend.is_ready);
+            }
+        }
+        is_changed
+    }
+
     pub(super) fn handle_addresses(&mut self, addresses: Vec<OwnAddress>) {
         self.addresses = addresses;
     }
@@ -374,6 +394,12 @@ impl State {
             Some(record) => self.accepted.insert(owner, record.ports),
             None => self.accepted.remove(&owner),
         };
+
+        if records.is_empty() {
+            self.judged.remove(&owner);
+        } else if !matches!(presence, Presence::Missing | Presence::Unconfirmed) {
+            self.judged.insert(owner);
+        }
 
         let mut is_changed = false;
         self.remote.retain(|_, hosts| {
@@ -945,6 +971,7 @@ impl State {
                 peer: self.config.me,
                 distance: Distance::Local,
                 presence: Presence::Reachable,
+                is_awaited: false,
                 backend: &routed.backend,
             });
         }
@@ -961,6 +988,7 @@ impl State {
                     peer: *peer,
                     distance,
                     presence: *presence,
+                    is_awaited: !self.judged.contains(peer),
                     backend,
                 }));
             }
@@ -1016,8 +1044,12 @@ fn add_backends(
 ) {
     for &version in layout.versions() {
         for (located, socket) in publication.sockets(version) {
-            if is_current(located.distance, &socket) {
-                layout.targets.extend(socket.range(publication.port));
+            if !is_current(located.distance, &socket) {
+                continue;
+            }
+            layout.targets.extend(socket.range(publication.port));
+            if located.is_lost() && socket.protocol == Protocol::Tcp {
+                layout.lost.extend(socket.range(publication.port));
             }
         }
     }

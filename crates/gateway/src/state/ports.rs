@@ -26,12 +26,19 @@ pub(super) struct Located<'a> {
     pub peer: PeerId,
     pub distance: Distance,
     pub presence: Presence,
+    /// Whether this daemon has yet to find out, since its start, if the host is alive.
+    pub is_awaited: bool,
     pub backend: &'a Backend,
 }
 
 impl Located<'_> {
     fn has_failed(&self) -> bool {
         self.presence == Presence::Failed
+    }
+
+    /// Returns whether the backend's host has left the mesh, and misses its heartbeats too.
+    pub(super) fn is_lost(&self) -> bool {
+        matches!(self.presence, Presence::Overdue | Presence::Failed)
     }
 }
 
@@ -242,7 +249,7 @@ impl<'a> Publication<'a> {
                 choices.nearest.push(socket);
             } else if located.distance == Distance::Reachable {
                 choices.others.push(socket);
-            } else if !located.has_failed() {
+            } else if located.is_awaited {
                 choices.uncertain.push(socket);
             }
         }

@@ -31,6 +31,9 @@ pub(super) struct Restoring {
     frontends: BTreeMap<Slot, Waiting>,
     /// Whether any of the previous daemon's gateways had IPv6.
     had_ipv6: bool,
+    /// Whether the previous daemon had frontends, until the deadline. Even one that does not wait
+    /// can have connections to another host.
+    may_lack_targets: bool,
     /// The end of the wait. The first plan sets it, because loading the cache can take seconds.
     deadline: Option<Instant>,
 }
@@ -54,6 +57,7 @@ impl Restoring {
         Self {
             frontends,
             had_ipv6: stored.uplink == UplinkNetwork::DualStack,
+            may_lack_targets: !stored.frontends.is_empty(),
             deadline: None,
         }
     }
@@ -62,6 +66,7 @@ impl Restoring {
     pub(super) fn handle_time(&mut self, now: Instant) {
         if *self.deadline.get_or_insert(now + RESTORE_TIMEOUT) <= now {
             self.frontends.clear();
+            self.may_lack_targets = false;
         }
     }
 
@@ -106,6 +111,7 @@ impl Restoring {
     /// Adds a network's waiting frontends to its layout, unless one of its `publications` already
     /// keeps them.
     pub(super) fn add_to(&self, layout: &mut Layout, publications: &[&Publication<'_>]) {
+        layout.may_lack_targets = self.may_lack_targets;
         for (slot, Waiting { key, .. }) in &self.frontends {
             let is_claimed = publications
                 .iter()

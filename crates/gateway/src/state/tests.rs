@@ -9,7 +9,7 @@ use weave_common::types::{EndpointId, Mac, PeerId, SegmentId};
 use weave_mesh::{Kind, MeshEvent, Presence, Records};
 use weave_network::record::Record;
 use weave_network::{EndpointPort, EndpointPorts};
-use weave_policy::{Allowlist, Identity};
+use weave_policy::{Allowlist, Identity, Protocol};
 
 use super::ranks::{RETURN_TIMEOUT, Ranks};
 use super::restoring::RESTORE_TIMEOUT;
@@ -462,19 +462,56 @@ fn a_wider_entry_takes_no_port_from_another_service() {
 }
 
 #[test]
-fn a_flow_stays_with_its_backend_until_that_host_has_failed() {
-    let [mut a, mut b] = [1, 2].map(Host::new);
+fn a_flow_moves_whenever_new_connections_avoid_its_host() {
+    for (presence, is_lost) in [
+        (Presence::Unconfirmed, false),
+        (Presence::Missing, false),
+        (Presence::Suspected, false),
+        (Presence::Overdue, true),
+        (Presence::Blocked, false),
+        (Presence::Failed, true),
+    ] {
+        let [mut a, mut b, mut entry] = [1, 2, 3].map(Host::new);
+        a.start("dns", 1, &["53/udp", "54"]);
+        b.start("dns", 2, &["53/udp", "54"]);
+        entry.hear(&mut a);
+        let frontend = entry.frontend(false);
+        let (socket, backend) = (inner_socket(&frontend), frontend.choices.nearest[0]);
+        assert_eq!(backend.protocol, Protocol::Udp);
+        let must_move = |host: &mut Host| host.layout().unwrap().must_move(&socket, &backend);
+
+        // The last replica keeps its flows.
+        entry.receive(1, &a.records(), presence);
+        assert!(!must_move(&mut entry), "{presence:?}");
+        entry.hear(&mut b);
+        assert!(must_move(&mut entry), "{presence:?}");
+
+        let lost = Vec::from_iter(entry.layout().unwrap().lost);
+        let expected = Vec::from_iter(is_lost.then(|| address(1)));
+        assert_eq!(backends(&lost), expected, "{presence:?}");
+    }
+}
+
+#[test]
+fn a_new_daemon_leaves_flows_alone_until_it_knows_better() {
+    let [mut a, mut b, mut entry] = [1, 2, 3].map(Host::new);
     a.start("dns", 1, &["53/udp"]);
     b.start("dns", 2, &["53/udp"]);
-    b.hear(&mut a);
-    let frontend = b.frontend(false);
-    let (socket, backend) = (inner_socket(&frontend), frontend.choices.others[0]);
-    let must_move = |host: &mut Host| host.layout().unwrap().must_move(&socket, &backend);
+    entry.hear(&mut a);
+    let frontend = entry.frontend(false);
+    let (socket, backend) = (inner_socket(&frontend), frontend.choices.nearest[0]);
+    assert!(!entry.layout().unwrap().may_lack_targets);
 
-    b.receive(1, &a.records(), Presence::Missing);
-    assert!(!must_move(&mut b));
-    b.receive(1, &a.records(), Presence::Failed);
-    assert!(must_move(&mut b));
+    entry.restart(entry.state.stored());
+    entry.receive(1, &a.records(), Presence::Missing);
+    entry.hear(&mut b);
+    let layout = entry.layout().unwrap();
+    assert!(!layout.must_move(&socket, &backend) && layout.may_lack_targets);
+
+    entry.receive(1, &a.records(), Presence::Overdue);
+    entry.now += RESTORE_TIMEOUT;
+    let layout = entry.layout().unwrap();
+    assert!(layout.must_move(&socket, &backend) && !layout.may_lack_targets);
 }
 
 #[test]
