@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 use weave_common::labels::{MAX_LABEL_BYTES, OVERSIZED};
-use weave_common::nicknames::short_list;
 use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::tick;
@@ -26,40 +25,41 @@ const MIN_FREE_BLOCKS: nix::libc::fsblkcnt_t = 256;
 /// Keeps the warnings up to date, until shutdown.
 pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings: Warnings) {
     let engine = engine.with_timeout(PING_TIMEOUT);
+    let disk = warnings.source("disk");
+    let hanging = warnings.source("docker");
+    let failing_query = warnings.source("query");
+    let oversized = warnings.source("");
     loop {
         tick::sleep(INTERVAL).await;
 
         let directory = store.dir().to_owned();
-        warnings.note("disk", blocking(move || disk_warning(&directory)).await);
+        disk.replace(blocking(move || disk_warning(&directory)).await);
 
         // With socket activation, a ping would start an Engine that was stopped.
         let is_connected = *docker.is_connected.borrow();
         let hangs = is_connected && engine.hangs().await;
-        warnings.note("docker", hangs.then(engine_warning));
+        hanging.replace(hangs.then(engine_warning));
 
         let failure = engine.lasting_failure().filter(|_| is_connected && !hangs);
-        warnings.note("query", failure.as_deref().map(query_warning));
+        failing_query.replace(failure.as_deref().map(query_warning));
 
-        let warning = labels_warning(&docker.containers.borrow());
-        warnings.note("oversized labels", warning);
+        oversized.replace(label_warnings(&docker.containers.borrow()));
     }
 }
 
 /// Docker repeats a container's labels in each of its events, which all share one stream.
-fn labels_warning(containers: &Containers) -> Option<Warning> {
-    let mut oversized = Vec::from_iter(containers.running());
-    oversized.retain(|container| container.labels.has(OVERSIZED));
-    if oversized.is_empty() {
-        return None;
+fn label_warnings(containers: &Containers) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for container in containers.running().filter(|one| one.labels.has(OVERSIZED)) {
+        let message = format!(
+            "labels of more than {} MiB can delay Docker's news of all containers: {}",
+            MAX_LABEL_BYTES >> 20,
+            container.name
+        );
+        let remedy = "remove the container, or use another image";
+        warnings.push(Warning::new(Code::DOCKER_SLOW, message, remedy).about(&container.name));
     }
-
-    let message = format!(
-        "labels of more than {} MiB can delay Docker's news of all containers: {}",
-        MAX_LABEL_BYTES >> 20,
-        short_list(oversized.iter().map(|container| container.name.clone()))
-    );
-    let remedy = "remove the container, or use another image";
-    Some(Warning::new(Code::DOCKER_SLOW, message, remedy))
+    warnings
 }
 
 fn disk_warning(directory: &Path) -> Option<Warning> {

@@ -13,7 +13,7 @@ mod image_labels;
 pub(crate) mod membership;
 mod names;
 pub(crate) mod networks;
-mod plugin_name;
+pub(crate) mod plugin_name;
 mod policy;
 mod service_health;
 mod service_tasks;
@@ -51,6 +51,11 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) -> Servic
     ));
     tasks.spawn(sync::sync_services(
         daemon.docker.clone(),
+        daemon.services.clone(),
+    ));
+    tasks.spawn(service_tasks::sync_exposed(
+        daemon.attachments.endpoints(),
+        daemon.networks.clone(),
         daemon.services.clone(),
     ));
     tasks.spawn(locals::join(

@@ -13,14 +13,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A cloneable handle for looking up the plugin's name. The daemon itself knows only the ID.
 #[derive(Debug, Clone)]
-pub(super) struct PluginName {
+pub(crate) struct PluginName {
     pub engine: Engine,
     /// `None` if the daemon does not run as a managed plugin.
     pub id: Option<String>,
 }
 
 impl PluginName {
-    pub(super) fn of(daemon: &Subsystems) -> Self {
+    pub(crate) fn of(daemon: &Subsystems) -> Self {
         Self {
             engine: daemon.engine.clone(),
             id: daemon.plugin.clone(),
@@ -28,7 +28,7 @@ impl PluginName {
     }
 
     /// Returns the name, if there is a plugin. Retries until Docker lists it.
-    pub(super) async fn get(&self) -> Option<String> {
+    pub(crate) async fn get(&self) -> Option<String> {
         let id = self.id.as_ref()?;
 
         loop {

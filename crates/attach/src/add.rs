@@ -9,7 +9,7 @@ use weave_network::{AddressSpec, NetworkStatus};
 
 use super::ensure::IfBroken;
 use super::record::{Attachment, holder};
-use super::{AttachError, LOAD_SUBJECT, Shared, pool_conflict, refused, wrong_subnet};
+use super::{AttachError, Shared, pool_conflict, refused, wrong_subnet};
 
 /// The networks that a new address may conflict with.
 struct Surroundings {
@@ -221,8 +221,6 @@ impl Shared {
         self.commit(&all).await?;
         connected?;
 
-        // The commit has replaced a document that could not be loaded.
-        self.deps.warnings.clear(LOAD_SUBJECT);
         Ok(wanted.iter().map(|attachment| attachment.address).collect())
     }
 

@@ -137,7 +137,11 @@ impl Shared {
             ipam: &deps.ipam,
             networks: &deps.networks,
         };
-        match resolver.spec_for_use(&network).await.map_err(refused)? {
+        match resolver
+            .spec_for_use(&network, &deps.policy)
+            .await
+            .map_err(refused)?
+        {
             Some(spec) => Ok((network, spec)),
             None => Err(refused(format!(
                 "{name} is not a Weave Net network: its driver is {}",

@@ -35,7 +35,7 @@ use weave_common::paths::Paths;
 use weave_common::store::{Discard, Document, Store};
 use weave_common::task::blocking;
 use weave_common::text::printable;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
 use weave_datapath::HostDatapath;
 use weave_docker::engine::{ContainerDetail, Engine};
 use weave_docker::runtime;
@@ -64,10 +64,6 @@ pub const ATTACHMENTS_DOCUMENT: &str = "attachments";
 /// The copy of the attachments in the runtime store.
 const RUNTIME_COPY: Document<Vec<Attachment>, Discard> = Document::new("attachments");
 
-/// Warning topics for failures to load the attachments and to commit them.
-const LOAD_SUBJECT: &str = "stored attachments";
-const COMMIT_SUBJECT: &str = "unfinished attachments";
-
 /// Manages all attachments on this host. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Attachments {
@@ -93,6 +89,8 @@ struct Shared {
     intents: Intents,
     /// Whether the stored attachments could not be read, so that any endpoint may be in use.
     is_incomplete: bool,
+    failed_commit: WarningSource,
+    failed_repairs: WarningSource,
 }
 
 /// The subsystems and settings that attachments depend on.
@@ -136,6 +134,8 @@ impl Attachments {
             commands: RwLock::new(()),
             intents: Intents::load(deps.store.clone()),
             is_incomplete,
+            failed_commit: deps.warnings.source("unfinished attachments"),
+            failed_repairs: deps.warnings.source("exposed addresses"),
             deps,
             run_dir: paths.run(),
             endpoints: watch::channel(attached_endpoints(&all)).0,
@@ -343,12 +343,12 @@ impl Shared {
 
         self.needs_commit.store(done.is_err(), Ordering::Relaxed);
         match &done {
-            Ok(()) => self.deps.warnings.clear(COMMIT_SUBJECT),
+            Ok(()) => self.failed_commit.clear(),
             Err(error) => {
                 let message = error.to_string();
                 let remedy = "the daemon retries every second";
                 let warning = Warning::new(Code::ATTACH_FAILED, message, remedy);
-                self.deps.warnings.set(COMMIT_SUBJECT, warning);
+                self.failed_commit.set(warning);
             }
         }
         done

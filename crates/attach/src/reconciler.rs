@@ -30,10 +30,6 @@ const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Minimum time between log messages for the same repair, which another program may keep undoing.
 const LOG_SUPPRESSION: Duration = Duration::from_secs(600);
 
-/// Warning topics for failed repairs, each with whether it applies to the host or to containers.
-const REPAIR_SUBJECTS: [(&str, bool); 2] =
-    [("exposed addresses", true), ("attached addresses", false)];
-
 /// The result of one reconciliation pass.
 #[derive(Debug, Default)]
 struct PassOutcome {
@@ -187,13 +183,8 @@ impl Shared {
 
     /// Warns about the first failed repair on the host, and the first in a container.
     fn report_failures(&self, all: &[Attachment]) {
-        for (subject, on_host) in REPAIR_SUBJECTS {
-            let failure = all
-                .iter()
-                .filter(|a| a.is_host() == on_host)
-                .find_map(|attachment| attachment.failure.clone());
-            self.deps.warnings.note(subject, failure);
-        }
+        let failures = all.iter().filter_map(|one| one.failure.clone());
+        self.failed_repairs.replace(failures);
     }
 
     /// Checks an attachment's interface if it is due, and returns the repair that it needed.
@@ -290,5 +281,9 @@ fn warning(attachment: &Attachment, error: &AttachError) -> Warning {
         )
     };
     let remedy = format!("the daemon keeps retrying; to remove the address, run `{undo}`");
-    Warning::new(Code::ATTACH_FAILED, what, remedy).outage()
+    let warning = Warning::new(Code::ATTACH_FAILED, what, remedy).outage();
+    if attachment.is_host() {
+        return warning;
+    }
+    warning.about(name)
 }

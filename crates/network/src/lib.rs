@@ -258,16 +258,8 @@ pub struct Joined {
     /// Path of the container's network namespace, as reported by Docker. The namespace is only
     /// mounted there once the container starts.
     pub sandbox: PathBuf,
-    /// Whether weaveDNS resolves any of the network's names in the container.
+    /// Whether weaveDNS resolves the network's names in the container.
     pub resolves_names: bool,
-}
-
-impl Joined {
-    /// Returns whether weaveDNS resolves all of the network's names. On a swarm network, it leaves
-    /// all but the reverse names to Docker.
-    pub fn resolves_all_names(&self) -> bool {
-        self.resolves_names && !self.segment.is_swarm()
-    }
 }
 
 /// The local endpoints that are joined to a container.

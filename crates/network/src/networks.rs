@@ -32,7 +32,7 @@ use super::{
     AccessOptions, Attachment, Config, EndpointPorts, EndpointSpec, EndpointStatus,
     EndpointsByNetwork, JoinedEndpoints, Listeners, ListenersUnknown, MulticastStatus,
     NetworkDirectory, NetworkError, NetworkSpec, NetworkStatus, PrunedPorts, SelectedTransport,
-    SharedPeers, Sharing,
+    SharedPeers, Sharing, TransportStatus,
 };
 
 /// The networks, in the durable store. Lost ones are restored from Docker's definitions.
@@ -55,6 +55,10 @@ const ADDRESS_REUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between attempts during [`ADDRESS_REUSE_TIMEOUT`].
 const ADDRESS_REUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long Docker may take to record a new network. It does so only after the driver has created
+/// the network, and has to write to the disk.
+const RECORDING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of mesh events processed per lock acquisition, so that a backlog does not stall
 /// Docker's calls. Each event can replace all endpoints of a host.
@@ -123,6 +127,8 @@ struct Inner {
     locked: Mutex<Locked>,
     devices: DeviceWorker,
     directory: NetworkDirectory,
+    /// When each network was last created, unless it has had an endpoint since.
+    created: Mutex<BTreeMap<NetworkId, Instant>>,
     /// State that survives a reboot.
     definitions: Writer<Definitions>,
     /// This host's endpoints.
@@ -188,6 +194,7 @@ impl Networks {
             locked: Mutex::new(Locked { state, mesh_events }),
             devices: DeviceWorker::start(Arc::clone(&datapath)),
             directory: NetworkDirectory::default(),
+            created: Mutex::default(),
             definitions,
             attachments,
             saved_paths,
@@ -242,7 +249,13 @@ impl Networks {
     /// Creates a network. Its devices are set up in the background.
     pub async fn create(&self, spec: NetworkSpec) -> Result<(), NetworkError> {
         let id = spec.id.clone();
-        let is_new = self.with_state(|state| state.handle_create_network(spec))?;
+        let is_new = self.with_state(|state| {
+            let result = state.handle_create_network(spec);
+            let mut created = self.inner.created.lock();
+            created.retain(|_, time| time.elapsed() < RECORDING_TIMEOUT);
+            created.insert(id.clone(), Instant::now());
+            result
+        })?;
 
         // Docker treats the network as not created if the call fails, so roll it back.
         let saved = self.save_definitions().await;
@@ -299,11 +312,35 @@ impl Networks {
         warn_unsaved(self.save_attachments().await);
     }
 
+    /// Deletes a network that Docker has just reported as unknown. Returns whether it did.
+    ///
+    /// Keeps one that has an endpoint, or is so new that Docker may still be creating it. A swarm
+    /// creates a network on a node again, with the same ID, whenever a task needs it.
+    pub async fn delete_if_abandoned(&self, id: &NetworkId) -> bool {
+        let is_deleted = self.with_state(|state| {
+            let created = self.inner.created.lock().get(id).copied();
+            let is_new = created.is_some_and(|time| time.elapsed() < RECORDING_TIMEOUT);
+            let endpoints = state.local().endpoints_by_network().remove(id);
+            if is_new || endpoints.is_none_or(|endpoints| !endpoints.is_empty()) {
+                return false;
+            }
+
+            state.handle_delete_network(id);
+            true
+        });
+
+        if is_deleted {
+            warn_unsaved(self.save_definitions().await);
+        }
+        is_deleted
+    }
+
     /// Creates an endpoint, replacing a stale one with the same ID, and returns its MAC address.
     pub async fn create_endpoint(&self, spec: EndpointSpec) -> Result<Mac, NetworkError> {
         let deadline = Instant::now() + ADDRESS_REUSE_TIMEOUT;
         let mac = loop {
-            match self.with_state(|state| state.handle_create_endpoint(spec.clone())) {
+            let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+            match self.with_state(|state| state.handle_create_endpoint(spec.clone(), now)) {
                 Err(NetworkError::SwarmAddressInUse { .. }) if Instant::now() < deadline => {
                     debug!(endpoint = %spec.endpoint, "waiting for a peer to release the address");
                     sleep(ADDRESS_REUSE_POLL_INTERVAL).await;
@@ -311,6 +348,7 @@ impl Networks {
                 result => break result?,
             }
         };
+        self.inner.created.lock().remove(&spec.network);
 
         if let Err(error) = self.save_attachments().await {
             self.with_state(|state| state.handle_delete_endpoint(&spec.endpoint));
@@ -409,12 +447,18 @@ impl Networks {
     /// Returns whether a container on any host uses `address` on a segment that a new local
     /// container with that address would join. The prefix length must be that of the subnet.
     pub fn is_used(&self, address: IpNet) -> bool {
-        self.with_state(|state| state.is_used(address))
+        self.with_state(|state| {
+            state.expire_departed(Instant::now().into_std());
+            state.is_used(address)
+        })
     }
 
     /// Like [`Self::is_used`], for a container that is known to join `segment`.
     pub fn is_used_on(&self, segment: &SegmentId, address: IpAddr) -> bool {
-        self.with_state(|state| state.is_used_on(segment, address))
+        self.with_state(|state| {
+            state.expire_departed(Instant::now().into_std());
+            state.is_used_on(segment, address)
+        })
     }
 
     /// Returns how many of the IPv4 addresses that the endpoints of all hosts have on a segment
@@ -519,6 +563,11 @@ impl Networks {
     /// Returns the multicast groups and listeners of each segment.
     pub fn multicast_status(&self) -> Vec<MulticastStatus> {
         self.with_state(|state| state.view().multicast_status())
+    }
+
+    /// Returns the transports to peers, which is much cheaper than the whole [`status`](Self::status).
+    pub fn transports(&self) -> Vec<TransportStatus> {
+        self.with_state(|state| state.view().transports())
     }
 
     /// Returns the status of segments, endpoints and transports to peers.
@@ -864,6 +913,41 @@ mod tests {
         host.until(|devices| devices.ports.is_empty()).await;
         networks.delete(id("n1")).await;
         host.until(|devices| devices.segments.is_empty()).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_network_is_not_abandoned_while_it_is_new_or_used() {
+        let host = Host::new();
+        let networks = host.start();
+        networks.create(network("n1")).await.unwrap();
+        assert!(!networks.delete_if_abandoned(&id("n1")).await);
+
+        let spec = endpoint("n1", "e1");
+        networks.create_endpoint(spec.clone()).await.unwrap();
+        assert!(!networks.delete_if_abandoned(&id("n1")).await);
+
+        networks.delete_endpoint(spec.endpoint).await;
+        networks.create(network("n1")).await.unwrap();
+        assert!(!networks.delete_if_abandoned(&id("n1")).await);
+
+        sleep(RECORDING_TIMEOUT).await;
+        assert!(networks.delete_if_abandoned(&id("n1")).await);
+        host.until(|devices| devices.segments.is_empty()).await;
+    }
+
+    #[tokio::test]
+    async fn a_network_that_docker_has_recorded_can_be_abandoned_at_once() {
+        let host = Host::new();
+        host.start().create(network("n1")).await.unwrap();
+        let restarted = host.start();
+        assert!(restarted.delete_if_abandoned(&id("n1")).await);
+
+        let spec = endpoint("n1", "e1");
+        restarted.create(network("n1")).await.unwrap();
+        restarted.create_endpoint(spec.clone()).await.unwrap();
+        restarted.delete_endpoint(spec.endpoint).await;
+        assert!(restarted.delete_if_abandoned(&id("n1")).await);
+        assert_eq!(host.start().specs(), []);
     }
 
     #[tokio::test(start_paused = true)]

@@ -81,8 +81,8 @@ pub struct EndpointRecord<'a> {
     pub ipv6: Option<Ipv6Addr>,
     /// The container's name, once Docker has reported it.
     pub container: Option<&'a str>,
-    /// Logical clock that resolves address conflicts. It is higher than any other claim to the
-    /// endpoint's addresses that was known at creation.
+    /// Resolves address conflicts. It is higher than any other claim to the endpoint's addresses
+    /// that was known at creation. If there was none, older endpoints have higher claims.
     pub claim: u64,
 }
 

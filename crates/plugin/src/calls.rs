@@ -14,6 +14,7 @@ use weave_common::paths::Paths;
 use weave_common::text::printable;
 use weave_common::types::{EndpointId, NetworkId};
 use weave_config::Scope;
+use weave_datapath::HostDatapath;
 use weave_dns::Interceptor;
 use weave_docker::engine::Engine;
 use weave_gateway::Gateways;
@@ -25,6 +26,7 @@ use weave_policy::Enforcer;
 use super::error::CallError;
 use super::failed_starts::FailedStarts;
 use super::handover::{FailedWaits, STOP_TIMEOUT, SwarmTasks};
+use super::name_owners::NameOwners;
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
 use crate::fixed_owners::FixedOwners;
@@ -53,6 +55,8 @@ const IPAM_INTERFACE: &str = "IpamDriver";
 pub struct Drivers {
     /// The networks behind the network driver.
     pub networks: Networks,
+    /// The devices of those networks.
+    pub datapath: HostDatapath,
     /// The allocator behind the IPAM driver.
     pub ipam: Ipam,
     /// The Docker client, used to fetch the definitions of unknown networks.
@@ -65,6 +69,8 @@ pub struct Drivers {
     pub workloads: Workloads,
     /// Resolves names in the containers, unless weaveDNS is disabled.
     pub interceptor: Option<Interceptor>,
+    /// Checks the names of containers that hold data, unless weaveDNS is disabled.
+    pub name_owners: Option<NameOwners>,
     /// The services to which the fixed addresses belong.
     pub fixed_owners: FixedOwners,
     /// The tasks that may still have such an address.

@@ -24,6 +24,20 @@ const RECREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which a waiting request checks for the network.
 const RECREATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Whether this node's swarm has a network named `weave`, which a local one would hide.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum NameInSwarm {
+    /// The swarm's networks are not known yet.
+    #[default]
+    Unknown,
+    /// It has none, or there is no swarm.
+    Free,
+    /// It has none, but this node is a manager, on which one can be created.
+    MayBeTaken,
+    /// It has one.
+    Taken,
+}
+
 /// The reason why the network `weave` is missing or misconfigured.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -45,8 +59,12 @@ pub enum NetworkError {
 
 /// Checks that an existing `weave` network uses our driver and the configured subnet.
 ///
-/// Docker keeps a network's original subnet when our settings change.
+/// Docker keeps a network's original subnet when our settings change. A swarm's network of that
+/// name is the user's own, and takes the place of ours.
 pub fn check(existing: &Network, wanted: IpNet) -> Result<(), NetworkError> {
+    if existing.scope == "swarm" {
+        return Ok(());
+    }
     if existing.driver != LEGACY_DRIVER {
         let driver = existing.driver.clone();
         return Err(NetworkError::OtherDriver { driver });
@@ -136,8 +154,12 @@ async fn is_startable(engine: &Engine, container: &str) -> Result<bool, EngineEr
     Ok(true)
 }
 
-/// Returns whether a network of our driver has the name of an automatically created network.
+/// Returns whether a network of our driver is local, and has the name of an automatically created one.
 pub fn is_automatic(network: &Network) -> bool {
+    if network.scope == "swarm" {
+        return false;
+    }
+
     let mut subnets = network.subnets();
     network.name == DEFAULT_NETWORK || subnets.any(|subnet| network.name == name_of_subnet(subnet))
 }
@@ -182,6 +204,13 @@ mod tests {
         assert_eq!(check(r#"{"Driver":"weavemesh"}"#), Ok(()));
         let other = check(r#"{"Driver":"bridge"}"#).unwrap_err();
         assert!(other.contains("driver bridge"), "{other}");
+    }
+
+    #[test]
+    fn a_swarm_network_of_the_same_name_is_left_alone() {
+        let network = r#"{"Name":"weave","Scope":"swarm","Driver":"weave:latest"}"#;
+        assert_eq!(check(network), Ok(()));
+        assert!(!is_automatic(&serde_json::from_str(network).unwrap()));
     }
 
     #[test]

@@ -26,6 +26,7 @@ use super::egress::{Candidate, EgressCheck};
 use super::error::{CallError, in_field, invalid};
 use super::gwbridge::Binding;
 use super::network_spec::{self, string_options};
+use super::open_networks;
 use super::sharing::SharingResolver;
 use super::wire;
 
@@ -128,7 +129,11 @@ impl Drivers {
         request: wire::EndpointRequest,
     ) -> Result<Value, CallError> {
         let spec = endpoint_spec(&request)?;
-        match self.sharing().prepare_for_use(&spec.network).await {
+        match self
+            .sharing()
+            .prepare_for_use(&spec.network, &self.policy)
+            .await
+        {
             // dockerd is restarting a container, so the network has been used, although a full disk or
             // a restored backup has lost that fact.
             Err(CallError::Unchecked { .. }) if !self.workloads.is_connected() => {}
@@ -225,6 +230,10 @@ impl Drivers {
         // Each wait is short, but after a slow admission they would make the call time out.
         let has_gateway = !gateways.is_empty();
         let ready = async {
+            if let Some(sandbox) = &sandbox {
+                self.offer_large_frames(&endpoint, sandbox, has_gateway)
+                    .await;
+            }
             if has_gateway {
                 self.gateways.wait_for_uplink().await;
             }
@@ -254,6 +263,15 @@ impl Drivers {
 
         keys::check_container(&joining.labels)?;
         self.workloads.check_service(sandbox).await?;
+        self.admit_names(joining.id.as_deref(), &endpoint).await?;
+
+        // The API is down while dockerd restarts the containers that it has started before.
+        if let Some(id) = &joining.id
+            && open_networks::expects_protection(&joining.labels)
+        {
+            let files = self.workloads.files();
+            open_networks::check(&self.engine, &self.networks, files, id).await?;
+        }
 
         let mut wanted = joining.request?;
         if let Some(restriction) = &mut wanted.egress {
@@ -283,6 +301,17 @@ impl Drivers {
             prepared.map_err(|error| CallError::OpenPorts(error.to_string()))?;
         }
         Ok(gateways)
+    }
+
+    /// Refuses a new container if one of its names leads to data on another host.
+    async fn admit_names(&self, id: Option<&str>, endpoint: &EndpointId) -> Result<(), CallError> {
+        let joined = self.networks.joined().borrow().get(endpoint).cloned();
+        if let (Some(owners), Some(joined)) = (&self.name_owners, joined) {
+            owners
+                .admit(&self.engine, &self.workloads, id, endpoint, &joined)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Returns whether Docker would fail to move the default route in `sandbox` to another endpoint.
@@ -330,9 +359,9 @@ impl Drivers {
         let joined = self.networks.joined().borrow().get(endpoint).cloned();
         if let Some(interceptor) = &self.interceptor
             && let Some(joined) = joined
-            && (joined.resolves_all_names() || is_restricted)
+            && (joined.resolves_names || is_restricted)
         {
-            let endpoint = joined.resolves_all_names().then_some(endpoint);
+            let endpoint = joined.resolves_names.then_some(endpoint);
             interceptor
                 .wait_until_ready(&joined.sandbox, endpoint)
                 .await;

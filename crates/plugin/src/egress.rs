@@ -144,7 +144,7 @@ impl EgressCheck<'_> {
 
         // Docker remembers a network that it has failed to connect a running container to, and
         // reports the container as attached. The status lists a gap instead.
-        if !stored.is_running || candidate.is_restored {
+        if !stored.state.is_running() || candidate.is_restored {
             if restriction.is_privileged {
                 return Err(unenforceable(Obstacle::Privileged));
             }

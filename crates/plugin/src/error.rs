@@ -20,6 +20,8 @@ use weave_policy::AdmitError;
 use super::bridge_options::BridgeOption;
 use super::egress::Unenforceable;
 use super::handover::Rival;
+use super::name_owners::OwnerError;
+use super::open_networks::OpenNetworkError;
 
 /// An error from handling a plugin call.
 #[derive(Debug, Error)]
@@ -68,6 +70,9 @@ pub enum CallError {
     /// A label is on the task's service instead of its container.
     #[error(transparent)]
     ServiceLabel(#[from] ServiceLabelError),
+    /// One of the container's names leads to data on another host.
+    #[error(transparent)]
+    NameOwner(#[from] OwnerError),
     /// An option works only on Docker's bridge.
     #[error(transparent)]
     BridgeOption(#[from] BridgeOption),
@@ -94,6 +99,9 @@ pub enum CallError {
     /// A label for the gateways is malformed.
     #[error(transparent)]
     GatewayLabel(#[from] LabelError),
+    /// The container's inbound policy would not hold.
+    #[error(transparent)]
+    OpenNetwork(#[from] OpenNetworkError),
     /// The container's outbound policy would not hold.
     #[error(transparent)]
     Egress(#[from] Unenforceable),
@@ -153,6 +161,18 @@ pub enum CallError {
         network: String,
         /// The name and the host of the other network.
         other: String,
+    },
+    /// A new network lacks the policy that it has on another host.
+    #[error(
+        "network {network} has the option works.weave.allow on other hosts, but not on this one, so \
+         its containers would be open to everyone; recreate it with -o {option}, or with \
+         -o 'works.weave.allow=*' to open them"
+    )]
+    MissingPolicy {
+        /// The network's name.
+        network: String,
+        /// The option of the other hosts, quoted for the shell.
+        option: String,
     },
     /// A network is confined to this host, although its name suggests that it spans hosts.
     #[error(

@@ -19,10 +19,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument, debug, info, warn};
-use weave_common::nicknames::short_list;
 use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::types::{EndpointId, NetworkId};
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
 use weave_docker::engine::{Engine, EngineError, found, parse_version};
 use weave_docker::mirror::Containers;
 use weave_labels::container_files::ContainerFiles;
@@ -67,6 +66,7 @@ pub struct Dependencies {
 struct Shared {
     deps: Dependencies,
     state: Mutex<State>,
+    source: WarningSource,
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ struct State {
     /// The endpoints whose attempts are being restored.
     restoring: BTreeSet<EndpointId>,
     /// What the containers still lack, by container ID and network.
-    problems: BTreeMap<(String, NetworkId), String>,
+    problems: BTreeMap<(String, NetworkId), Warning>,
 }
 
 /// The creation of an endpoint, probably for the start of a container.
@@ -103,7 +103,12 @@ impl FailedStarts {
             restoring: BTreeSet::new(),
             problems: BTreeMap::new(),
         });
-        Self(Arc::new(Shared { deps, state }))
+        let source = deps.warnings.source("");
+        Self(Arc::new(Shared {
+            deps,
+            state,
+            source,
+        }))
     }
 
     /// Restores what the previous daemon may have missed, and then forgets each start that
@@ -220,7 +225,7 @@ impl FailedStarts {
         let deps = &self.0.deps;
         if attempt.has_joined
             && let Ok(stored) = deps.files.read(&container.id).await
-            && stored.started_at != container.started_at
+            && stored.state.started_at != container.started_at
         {
             return;
         }
@@ -258,7 +263,13 @@ impl FailedStarts {
                 Ok(Loss::Stopped) | Err(_) => None,
             };
             if let Some(problem) = problem {
-                self.report(&key, Some(problem));
+                let message = format!(
+                    "Docker has dropped a network, with its policy, from a container whose start \
+                     failed: {problem}"
+                );
+                let warning =
+                    Warning::new(Code::CONTAINER_CUT_OFF, message, "recreate the container");
+                self.report(&key, Some(warning.about(&container.name).outage()));
             }
 
             // A running container would only be refused again.
@@ -278,22 +289,14 @@ impl FailedStarts {
         self.report(&key, None);
     }
 
-    fn report(&self, key: &(String, NetworkId), problem: Option<String>) {
+    fn report(&self, key: &(String, NetworkId), problem: Option<Warning>) {
         let mut state = self.0.state.lock();
         match problem {
             Some(problem) => state.problems.insert(key.clone(), problem),
             None => state.problems.remove(key),
         };
 
-        let warning = (!state.problems.is_empty()).then(|| {
-            let message = format!(
-                "Docker has dropped a network, with its policy, from a container whose start \
-                 failed: {}",
-                short_list(state.problems.values().cloned())
-            );
-            Warning::new(Code::CONTAINER_CUT_OFF, message, "recreate the container").outage()
-        });
-        self.0.deps.warnings.note("dropped networks", warning);
+        self.0.source.replace(state.problems.values().cloned());
     }
 }
 

@@ -1,12 +1,14 @@
-//! Checks the name, the labels and the IPAM options of a new local network.
+//! Checks the name, the labels, the policy and the IPAM options of a new local network.
 //!
-//! Docker passes none of them to a network driver, and its API lists a network only after the driver
+//! Docker passes few of them to a network driver, and its API lists a network only after the driver
 //! has created it. The network's first endpoint is therefore the first thing that can be refused.
 
+use weave_common::text::shell_quote;
 use weave_common::types::NetworkId;
 use weave_docker::engine::{Engine, EngineError, found};
 use weave_labels::keys::{self, Place};
 use weave_network::{NetworkSpec, Networks};
+use weave_policy::{ALLOW, Enforcer};
 
 use super::default_network::is_automatic;
 use super::error::CallError;
@@ -15,10 +17,11 @@ use super::error::CallError;
 ///
 /// # Errors
 /// Fails if the network has a mistyped or misplaced key, if its subnets would make it one with a
-/// network of another name, or if Docker does not respond.
+/// network of another name, if it lacks the policy of the other hosts, or if Docker does not respond.
 pub(super) async fn check(
     engine: &Engine,
     networks: &Networks,
+    policy: &Enforcer,
     id: &NetworkId,
 ) -> Result<(), CallError> {
     let Some(spec) = networks.spec(id).filter(|spec| spec.options.is_unchecked) else {
@@ -47,6 +50,15 @@ pub(super) async fn check(
             let network = network.name;
             return Err(CallError::MergedNetwork { network, other });
         }
+    }
+
+    if spec.options.access.allow.is_none()
+        && let Some(rules) = policy.option_elsewhere(&spec.segment())
+    {
+        return Err(CallError::MissingPolicy {
+            network: network.name,
+            option: shell_quote(&format!("{ALLOW}={rules}")).to_string(),
+        });
     }
     Ok(networks.set_checked(id).await?)
 }

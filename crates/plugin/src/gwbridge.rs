@@ -13,10 +13,10 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::json;
 use thiserror::Error;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 use weave_common::subnet::overlap;
-use weave_common::task::blocking;
+use weave_common::task::{blocking, run_blocking};
 use weave_common::types::NetworkId;
 use weave_docker::address_pools;
 use weave_docker::engine::dockerd::{self, BridgeDefaults};
@@ -24,7 +24,7 @@ use weave_docker::engine::{EngineError, found};
 use weave_docker::ports::{self, PortMapping};
 use weave_linux::interfaces::{self, GWBRIDGE};
 use weave_linux::ip_version::LINK_LOCAL;
-use weave_linux::netlink::Netlink;
+use weave_linux::netlink::{Netlink, NetlinkError};
 use weave_linux::netns::NetNs;
 use weave_network::NetworkSpec;
 
@@ -37,8 +37,12 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval at which a starting container is checked for its second interface, and for how long.
 /// Docker adds that just before the container's first process starts.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The interval grows to this fraction of the time so far. Some containers never get the interface,
+/// and on a host that is slow to add it, their processes are slow to start too.
+const POLL_BACKOFF_DIVISOR: u32 = 40;
 
 /// A port of `-p`, as in the option of a `Join` request (libnetwork `types.PortBinding`).
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -127,8 +131,7 @@ impl Drivers {
         let default_mtu = defaults.options.get(MTU_OPTION);
         let default_mtu = default_mtu.and_then(|text| text.parse().ok());
         if let Some(mtu) = spec.options.mtu.or(default_mtu) {
-            let limit = limit_mtu(self.paths.run(), sandbox.to_owned(), mtu);
-            tokio::spawn(timeout(POLL_TIMEOUT, limit));
+            tokio::spawn(limit_mtu(self.paths.run(), sandbox.to_owned(), mtu));
         }
         Ok(())
     }
@@ -154,7 +157,9 @@ impl Drivers {
         let engine = self.engine.clone().with_timeout(QUERY_TIMEOUT);
         let networks = match engine.all_networks().await {
             Ok(networks) => networks,
-            Err(_) if container.has_started() && !self.workloads.is_connected() => return false,
+            Err(_) if container.state.has_started() && !self.workloads.is_connected() => {
+                return false;
+            }
             Err(error) => {
                 warn!(%error, "failed to list Docker's networks; refusing the container's ports");
                 return true;
@@ -279,38 +284,68 @@ fn faults(
 
 /// Waits for the interface on `docker_gwbridge` in a container's sandbox, and lowers its MTU.
 async fn limit_mtu(run_dir: PathBuf, sandbox: PathBuf, mtu: u16) {
-    loop {
-        let (run_dir, sandbox) = (run_dir.clone(), sandbox.clone());
-        match blocking(move || try_limit_mtu(&run_dir, &sandbox, mtu)).await {
-            Ok(true) => return,
-            // Before Engine 28, the sandbox itself is mounted only later.
-            Ok(false) | Err(_) => sleep(POLL_INTERVAL).await,
+    match try_limit_mtu(&run_dir, &sandbox, mtu).await {
+        Ok(true) => {}
+        // The container has failed to start, or has a gateway on another network.
+        Ok(false) => debug!(?sandbox, "a container has got no interface on {GWBRIDGE}"),
+        Err(error) => warn!(
+            %error,
+            ?sandbox,
+            "failed to lower the MTU of a container's interface on {GWBRIDGE}; if its outbound \
+             connections stall, restart it"
+        ),
+    }
+}
+
+/// Returns whether the interface has appeared in time.
+async fn try_limit_mtu(run_dir: &Path, sandbox: &Path, mtu: u16) -> Result<bool, NetlinkError> {
+    let started = Instant::now();
+    let mut connection = None;
+    while let Some(delay) = poll_delay(started.elapsed()) {
+        sleep(delay).await;
+
+        // Before Engine 28, the sandbox itself is mounted only later.
+        if connection.is_none() {
+            connection = run_blocking(|| connect(run_dir, sandbox))?;
         }
+        if let Some(netlink) = &mut connection
+            && run_blocking(|| lower_mtu(netlink, mtu))?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the delay before the next check for the second interface, or `None` to give up.
+fn poll_delay(elapsed: Duration) -> Option<Duration> {
+    (elapsed < POLL_TIMEOUT).then(|| MIN_POLL_INTERVAL.max(elapsed / POLL_BACKOFF_DIVISOR))
+}
+
+/// Returns `None` if the sandbox does not exist.
+fn connect(run_dir: &Path, sandbox: &Path) -> Result<Option<Netlink>, NetlinkError> {
+    match NetNs::open_sandbox(run_dir, sandbox) {
+        Ok(namespace) => Netlink::open(&namespace).map(Some),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Returns whether the interface exists.
-fn try_limit_mtu(run_dir: &Path, sandbox: &Path, mtu: u16) -> io::Result<bool> {
-    let namespace = NetNs::open_sandbox(run_dir, sandbox)?;
-    let mut netlink = Netlink::open(&namespace).map_err(io::Error::other)?;
-
+fn lower_mtu(netlink: &mut Netlink, mtu: u16) -> Result<bool, NetlinkError> {
     let subnets = bridge_subnets();
-    let routes = netlink.ipv4_routes().map_err(io::Error::other)?;
+    let routes = netlink.ipv4_routes()?;
     let Some(route) = routes.iter().find(|one| subnets.contains(&one.destination)) else {
         return Ok(false);
     };
 
-    let link = netlink
-        .link_by_index(route.interface)
-        .map_err(io::Error::other)?;
+    let link = netlink.link_by_index(route.interface)?;
     if link.is_some_and(|link| link.mtu > mtu.into()) {
         debug!(
             mtu,
             "lowering the MTU of a container's interface on {GWBRIDGE}"
         );
-        netlink
-            .set_mtu(&[route.interface], mtu)
-            .map_err(io::Error::other)?;
+        netlink.set_mtu(&[route.interface], mtu)?;
     }
     Ok(true)
 }
@@ -342,6 +377,14 @@ mod tests {
     use weave_network::Pool;
 
     use super::*;
+
+    #[test]
+    fn the_checks_for_the_second_interface_back_off_and_end() {
+        let next = |elapsed: &Duration| Some(*elapsed + poll_delay(*elapsed)?);
+        let checks = Vec::from_iter(std::iter::successors(Some(Duration::ZERO), next));
+        assert_eq!(checks[20], MIN_POLL_INTERVAL * 20);
+        assert!(checks.len() < 250, "{}", checks.len());
+    }
     use crate::tests::doubles::drivers;
 
     fn check(subnet: &str, host_ip: &str, defaults: &BridgeDefaults) -> Vec<OpenPorts> {

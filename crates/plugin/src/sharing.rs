@@ -18,6 +18,7 @@ use weave_docker::engine::{Engine, Network};
 use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
 use weave_ipam::{Ipam, SubnetOrigin};
 use weave_network::{NetworkError, NetworkSpec, Networks, Sharing, VNI_OPTION};
+use weave_policy::Enforcer;
 
 use super::error::CallError;
 use super::{first_use, network_spec, wire};
@@ -98,9 +99,13 @@ impl SharingResolver<'_> {
     /// # Errors
     /// Fails if the network must not be used, or if Docker does not respond. A network that has had an
     /// endpoint is never refused.
-    pub(super) async fn prepare_for_use(self, id: &NetworkId) -> Result<(), CallError> {
+    pub(super) async fn prepare_for_use(
+        self,
+        id: &NetworkId,
+        policy: &Enforcer,
+    ) -> Result<(), CallError> {
         self.decide_before_use(id).await?;
-        first_use::check(&self.engine(), self.networks, id).await
+        first_use::check(&self.engine(), self.networks, policy, id).await
     }
 
     /// Decides the sharing of a network that is about to get an endpoint, if that is still open.
@@ -152,14 +157,18 @@ impl SharingResolver<'_> {
     /// # Errors
     /// Fails if Docker does not respond, or if the network would be confined to this host although
     /// another host has one of the same name.
-    pub async fn spec_for_use(self, network: &Network) -> Result<Option<NetworkSpec>, CallError> {
+    pub async fn spec_for_use(
+        self,
+        network: &Network,
+        policy: &Enforcer,
+    ) -> Result<Option<NetworkSpec>, CallError> {
         // The driver has a swarm network only while a local container is on it.
         if network.options.contains_key(VNI_OPTION) {
             return Ok(Some(network_spec::from_definition(network)?));
         }
 
         let id = network_spec::network_id(&network.id)?;
-        self.prepare_for_use(&id).await?;
+        self.prepare_for_use(&id, policy).await?;
         Ok(self.networks.spec(&id))
     }
 

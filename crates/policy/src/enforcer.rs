@@ -33,7 +33,7 @@ use super::flows::FlowLog;
 use super::party::{Decision, Guard};
 use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
 use super::requests::Requests;
-use super::rule::Traffic;
+use super::rule::{Rules, Traffic};
 use super::state::{NetworkView, PolicyState, StoredWorkloads};
 use super::status::{Flow, Gap, PolicyStatus};
 use super::survey::{BlindSpot, Cause, Findings, Observation, Survey};
@@ -229,6 +229,12 @@ impl Enforcer {
             return true;
         };
         options != AccessOptions::default() || self.0.state.lock().needs_identity(&segment)
+    }
+
+    /// Returns the option [`ALLOW`](super::ALLOW) that protects another host's containers on a
+    /// segment, if any.
+    pub fn option_elsewhere(&self, segment: &SegmentId) -> Option<Rules> {
+        self.0.state.lock().option_elsewhere(segment)
     }
 
     /// Installs the rules of an endpoint that has joined its network. The container must not get

@@ -165,7 +165,11 @@ fn change_ports(batch: &mut Batch, before: &PortTable, after: &PortTable) {
         if new == Some(old) {
             continue;
         }
-        ruleset::remove_port(batch, port, old.as_ref());
+        if let (Some(old), Some(Some(new))) = (old, new) {
+            ruleset::change_port(batch, port, old, new);
+        } else {
+            ruleset::remove_port(batch, port, old.as_ref());
+        }
 
         // The container's connections must survive a change of its rules.
         let kept = ruleset::request_sets(port, new.and_then(Option::as_ref));
@@ -177,7 +181,7 @@ fn change_ports(batch: &mut Batch, before: &PortTable, after: &PortTable) {
     }
 
     for (port, new) in after.iter() {
-        if before.get(port) != Some(new) {
+        if before.get(port).map(Option::is_some) != Some(new.is_some()) {
             ruleset::add_port(batch, port, new.as_ref());
         }
     }
@@ -197,5 +201,38 @@ fn change_elements(batch: &mut Batch, changes: impl IntoIterator<Item = (SetElem
         } else {
             batch.delete_elements(&set, &elements);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_common::types::Mac;
+
+    use super::*;
+
+    #[test]
+    fn counting_the_flows_of_a_port_leaves_its_source_checks_alone() {
+        let ports = |counts_flows| {
+            let rules = PortRules {
+                tag: 1,
+                mac: Mac::new([2; 6]),
+                addresses: vec![[10, 32, 0, 1].into()],
+                subnets: vec!["10.32.0.0/12".parse().unwrap()],
+                ranges: Vec::new(),
+                is_host: false,
+                checks_source: true,
+                counts_flows,
+                filter: None,
+            };
+            PortTable::new([("port".to_owned(), Some(rules))].into())
+        };
+        let size = |before: &PortTable, after: &PortTable| {
+            let mut batch = Batch::new(Family::Bridge, TABLE);
+            change_ports(&mut batch, before, after);
+            batch.size()
+        };
+
+        let whole = size(&PortTable::default(), &ports(true));
+        assert!(size(&ports(false), &ports(true)) < whole / 10);
     }
 }

@@ -25,8 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Additional delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-const SUBJECT: &str = "proxy bind mounts";
-
 /// A socket file as it exists at one moment.
 #[derive(PartialEq)]
 struct Socket {
@@ -74,6 +72,7 @@ pub async fn refresh(
     // The sockets that all containers are known to have. After a failure they stay as they were,
     // so that the next round tries again.
     let mut mounted = Vec::new();
+    let source = warnings.source("");
     loop {
         let current: Vec<_> = socket_paths
             .iter()
@@ -81,12 +80,12 @@ pub async fn refresh(
             .collect();
         if !current.is_empty() && current != mounted {
             match remount_all(&engine, &current).await {
-                Ok(None) => {
-                    warnings.clear(SUBJECT);
+                Ok(failures) if failures.is_empty() => {
+                    source.clear();
                     mounted = current;
                 }
-                Ok(Some(warning)) => {
-                    warnings.set(SUBJECT, warning);
+                Ok(failures) => {
+                    source.replace(failures);
                     sleep(RETRY_DELAY).await;
                 }
                 Err(error) => {
@@ -100,8 +99,8 @@ pub async fn refresh(
 }
 
 /// Remounts `sockets` in all containers. Returns a warning if that failed in one of them.
-async fn remount_all(engine: &Engine, sockets: &[Socket]) -> Result<Option<Warning>, EngineError> {
-    let mut warning = None;
+async fn remount_all(engine: &Engine, sockets: &[Socket]) -> Result<Vec<Warning>, EngineError> {
+    let mut warnings = Vec::new();
     for container in engine.containers().await? {
         let name = container.name();
         for mount in &container.mounts {
@@ -121,17 +120,22 @@ async fn remount_all(engine: &Engine, sockets: &[Socket]) -> Result<Option<Warni
                 Ok(true) => tracing::info!(container = name, "remounted the proxy's socket"),
                 Ok(false) => {}
                 Err(error) => {
-                    warning = Some(Warning::new(
-                        Code::PROXY_FAILED,
-                        format!("cannot remount the proxy's socket in container {name}: {error}"),
-                        format!(
-                            "recreate the container with a mount of the directory that holds \
+                    warnings.push(
+                        Warning::new(
+                            Code::PROXY_FAILED,
+                            format!(
+                                "cannot remount the proxy's socket in container {name}: {error}"
+                            ),
+                            format!(
+                                "recreate the container with a mount of the directory that holds \
                              {DEDICATED_PROXY_SOCKET} instead of the socket itself"
-                        ),
-                    ));
+                            ),
+                        )
+                        .about(name),
+                    );
                 }
             }
         }
     }
-    Ok(warning)
+    Ok(warnings)
 }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use weave_common::text::shell_quote;
 use weave_common::warnings::{Code, Warning};
 
 use super::snapshot::Snapshot;
-use crate::reconcile::networks::connectivity::arguments;
 
 /// Warns if leaving the swarm would disconnect containers from local networks.
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
@@ -21,15 +21,16 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let affected = snapshot.own_networks().filter(|network| {
         network.attachable && network.scope != "swarm" && in_use.contains(&network.id)
     });
-    let names = arguments(affected.map(|network| &network.name));
-    if names.is_empty() {
-        return Vec::new();
-    }
 
-    let message = format!(
-        "`docker swarm leave` would disconnect all containers from these attachable local \
-         networks: {names}"
-    );
-    let remedy = format!("recreate {names} without --attachable");
-    vec![Warning::new(Code::NETWORK_ATTACHABLE, message, remedy)]
+    let mut warnings = Vec::new();
+    for network in affected {
+        let name = &network.name;
+        let message = format!(
+            "`docker swarm leave` would disconnect all containers from the attachable local \
+             network {name}"
+        );
+        let remedy = format!("recreate {} without --attachable", shell_quote(name));
+        warnings.push(Warning::new(Code::NETWORK_ATTACHABLE, message, remedy).about(name));
+    }
+    warnings
 }

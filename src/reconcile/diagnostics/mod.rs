@@ -20,7 +20,6 @@ mod route_overlap;
 mod snapshot;
 mod unknown_keys;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,27 +43,28 @@ const SECOND_ROUND: Grace = Grace::Checks(2);
 /// Returns the problems of one kind. It may have no side effects.
 type Check = fn(&Snapshot) -> Vec<Warning>;
 
-/// Each check with the subject of its warning, and how long a problem must last to be reported.
+/// Each check with the subject of its warnings about the host as a whole, if it has any, and how
+/// long a problem must last to be reported.
 #[rustfmt::skip]
 const CHECKS: &[(&str, Grace, Check)] = &[
     ("api version", AT_ONCE, compatibility::api_version),
-    ("attachable networks", AT_ONCE, attachable::check),
-    ("bridge defaults", AT_ONCE, gwbridge::defaults),
-    ("closed ports", SECOND_ROUND, gateway_labels::closed_ports),
-    ("container interfaces", AT_ONCE, cut_off::interfaces),
-    ("container keys", AT_ONCE, unknown_keys::of_containers),
-    ("denied ports", SECOND_ROUND, gateway_labels::denied_ports),
-    ("docker ports", AT_ONCE, gwbridge::ports),
-    ("fixed addresses", SECOND_ROUND, fixed_ip::check),
-    ("gateway labels", SECOND_ROUND, gateway_labels::check),
+    ("", AT_ONCE, attachable::check),
+    ("", AT_ONCE, gwbridge::defaults),
+    ("", SECOND_ROUND, gateway_labels::closed_ports),
+    ("", AT_ONCE, cut_off::interfaces),
+    ("", AT_ONCE, unknown_keys::of_containers),
+    ("", SECOND_ROUND, gateway_labels::denied_ports),
+    ("", AT_ONCE, gwbridge::ports),
+    ("", SECOND_ROUND, fixed_ip::check),
+    ("", SECOND_ROUND, gateway_labels::check),
     ("host", AT_ONCE, compatibility::listen_address),
-    ("network keys", AT_ONCE, unknown_keys::of_networks),
+    ("", AT_ONCE, unknown_keys::of_networks),
     ("routes", AT_ONCE, route_overlap::check),
-    ("routes of exposed subnets", AT_ONCE, route_overlap::diverted_subnets),
+    ("", AT_ONCE, route_overlap::diverted_subnets),
     ("runc", AT_ONCE, compatibility::time_namespaces),
-    ("sandboxes", AT_ONCE, cut_off::sandboxes),
-    ("service keys", AT_ONCE, unknown_keys::of_services),
-    ("unusable networks", AT_ONCE, unknown_keys::unusable_networks),
+    ("", AT_ONCE, cut_off::sandboxes),
+    ("", AT_ONCE, unknown_keys::of_services),
+    ("", AT_ONCE, unknown_keys::unusable_networks),
 ];
 
 /// Runs all checks periodically and maintains their warnings, until shutdown.
@@ -72,15 +72,14 @@ pub(super) async fn run(daemon: Arc<Subsystems>) {
     let mut observer = Observer::new(Arc::clone(&daemon));
     let mut checks = Vec::new();
     for &(subject, grace, check) in CHECKS {
-        checks.push((subject, check, Suspects::new(grace)));
+        checks.push((daemon.warnings.source(subject), check, Suspects::new(grace)));
     }
 
     loop {
         let snapshot = observer.observe().await;
         let now = Instant::now();
-        for (subject, check, suspects) in &mut checks {
-            let warning = lasting(check(snapshot), suspects, now);
-            daemon.warnings.note(subject, warning);
+        for (source, check, suspects) in &mut checks {
+            source.replace(lasting(check(snapshot), suspects, now));
         }
 
         daemon.health.set_observations(observations(snapshot));
@@ -95,28 +94,15 @@ fn observations(snapshot: &Snapshot) -> Observations {
     }
 }
 
-/// Combines the problems that have outlasted their grace period into one warning. A check's
-/// problems all have the same code.
+/// Returns the problems that have outlasted their grace period.
 fn lasting(
     mut problems: Vec<Warning>,
     suspects: &mut Suspects<String>,
     now: Instant,
-) -> Option<Warning> {
+) -> Vec<Warning> {
     suspects.record_check(problems.iter().map(|p| p.subject.clone()), now);
     problems.retain(|problem| suspects.is_due(&problem.subject));
-    let first = problems.first()?;
-
-    let messages: BTreeSet<_> = problems.iter().map(|p| p.message.as_str()).collect();
-    let remedies: BTreeSet<_> = problems.iter().map(|p| p.remedy.as_str()).collect();
-    Some(Warning {
-        code: first.code.clone(),
-        subject: String::new(),
-        message: Vec::from_iter(messages).join("; "),
-        remedy: Vec::from_iter(remedies).join("; "),
-        is_outage: problems.iter().any(|p| p.is_outage),
-        is_symptom: problems.iter().all(|p| p.is_symptom),
-        is_local: problems.iter().all(|p| p.is_local),
-    })
+    problems
 }
 
 #[cfg(test)]
@@ -127,8 +113,8 @@ mod tests {
 
     #[test]
     fn a_host_about_which_nothing_is_known_has_no_problems() {
-        for (subject, _, check) in CHECKS {
-            assert_eq!(check(&Snapshot::default()), [], "{subject}");
+        for (_, _, check) in CHECKS {
+            assert_eq!(check(&Snapshot::default()), []);
         }
     }
 
@@ -139,14 +125,14 @@ mod tests {
             let problems = messages
                 .iter()
                 .map(|text| Warning::new(Code::SETTING_INVALID, *text, "fix it").about(text));
-            let warning = lasting(problems.collect(), &mut suspects, Instant::now());
-            warning.map(|warning| format!("{}; {}", warning.message, warning.remedy))
+            let warnings = lasting(problems.collect(), &mut suspects, Instant::now());
+            Vec::from_iter(warnings.into_iter().map(|warning| warning.subject)).join(" ")
         };
 
-        assert_eq!(round(&["a"]), None);
-        assert_eq!(round(&["a", "b"]).unwrap(), "a; fix it");
-        assert_eq!(round(&["a", "b"]).unwrap(), "a; b; fix it");
-        assert_eq!(round(&[]), None);
-        assert_eq!(round(&["a"]), None);
+        assert_eq!(round(&["a"]), "");
+        assert_eq!(round(&["a", "b"]), "a");
+        assert_eq!(round(&["a", "b"]), "a b");
+        assert_eq!(round(&[]), "");
+        assert_eq!(round(&["a"]), "");
     }
 }

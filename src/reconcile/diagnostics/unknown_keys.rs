@@ -3,8 +3,6 @@
 //! The driver refuses such a key. That leaves the objects that it is not asked about, such as a
 //! container on other networks, or one that is already running.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use weave_common::warnings::{Code, Warning};
 use weave_labels::keys::{self, Place, UnknownKey};
 use weave_network::VNI_OPTION;
@@ -15,32 +13,28 @@ use super::snapshot::Snapshot;
 /// Docker's own drivers that accept options.
 const BUILT_IN_DRIVERS: [&str; 4] = ["bridge", "overlay", "macvlan", "ipvlan"];
 
-/// The names of the objects that have each unknown key.
-#[derive(Debug, Default)]
-struct Findings(BTreeMap<UnknownKey, BTreeSet<String>>);
-
 /// Checks the labels and endpoint options of the running containers.
 pub(super) fn of_containers(snapshot: &Snapshot) -> Vec<Warning> {
-    let mut findings = Findings::default();
+    let mut warnings = Vec::new();
 
     // An image must not be able to raise a warning, let alone choose its text.
     for (name, labels) in &snapshot.labels {
         let own = labels.keys().filter(|key| labels.own(key).is_some());
-        findings.add(name, keys::unknown(Place::ContainerLabel, own));
+        warnings.extend(describe(name, keys::unknown(Place::ContainerLabel, own)));
     }
 
     for container in snapshot.containers.running() {
         if let Some(detail) = &container.detail {
             let options = keys::unknown(Place::EndpointOption, &detail.endpoint_options);
-            findings.add(&container.name, options);
+            warnings.extend(describe(&container.name, options));
         }
     }
-    findings.warnings()
+    warnings
 }
 
 /// Checks the labels and options of networks.
 pub(super) fn of_networks(snapshot: &Snapshot) -> Vec<Warning> {
-    let mut findings = Findings::default();
+    let mut warnings = Vec::new();
     for network in &snapshot.networks {
         let option = if BUILT_IN_DRIVERS.contains(&network.driver.as_str()) {
             Place::ForeignOption
@@ -53,19 +47,19 @@ pub(super) fn of_networks(snapshot: &Snapshot) -> Vec<Warning> {
             (Place::IpamOption, &network.ipam.options),
             (Place::NetworkLabel, &network.labels),
         ] {
-            findings.add(&network.name, keys::unknown(place, map.keys()));
+            warnings.extend(describe(&network.name, keys::unknown(place, map.keys())));
         }
     }
-    findings.warnings()
+    warnings
 }
 
 /// Checks the labels of swarm services.
 pub(super) fn of_services(snapshot: &Snapshot) -> Vec<Warning> {
-    let mut findings = Findings::default();
+    let mut warnings = Vec::new();
     for (name, keys) in &snapshot.service_keys {
-        findings.add(name, keys::unknown(Place::ServiceLabel, keys));
+        warnings.extend(describe(name, keys::unknown(Place::ServiceLabel, keys)));
     }
-    findings.warnings()
+    warnings
 }
 
 /// Warns about the swarm networks whose options every node will refuse. A swarm creates a network
@@ -94,23 +88,15 @@ pub(super) fn unusable_networks(snapshot: &Snapshot) -> Vec<Warning> {
     problems
 }
 
-impl Findings {
-    fn add(&mut self, name: &str, keys: Vec<UnknownKey>) {
-        for key in keys {
-            self.0.entry(key).or_default().insert(name.to_owned());
-        }
+/// Returns the warnings about the unknown keys of the object called `name`.
+fn describe(name: &str, keys: Vec<UnknownKey>) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for UnknownKey { place, key, hint } in keys {
+        let owner = place.owner();
+        let message = format!("the {place} {key} has no effect on {owner} {name}");
+        warnings.push(Warning::new(Code::LABEL_UNKNOWN, message, hint).about(name));
     }
-
-    fn warnings(self) -> Vec<Warning> {
-        let mut warnings = Vec::new();
-        for (UnknownKey { place, key, hint }, names) in self.0 {
-            let owner = place.owner();
-            let names = Vec::from_iter(names).join(", ");
-            let message = format!("the {place} {key} has no effect on {owner} {names}");
-            warnings.push(Warning::new(Code::LABEL_UNKNOWN, message, hint).about(&key));
-        }
-        warnings
-    }
+    warnings
 }
 
 #[cfg(test)]
@@ -127,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_with_the_same_mistake_share_a_warning() {
+    fn each_container_with_a_mistake_has_its_own_warning() {
         let typo = [("works.weave.alow", "none")];
         let labels = [
             ("a", ContainerLabels::merged(&typo, &[])),
@@ -145,9 +131,14 @@ mod tests {
             ..Snapshot::default()
         };
 
+        let warnings = of_containers(&snapshot);
         assert_eq!(
-            of_containers(&snapshot)[0].to_string(),
-            "the label works.weave.alow has no effect on container a, b; \
+            Vec::from_iter(warnings.iter().map(|one| &one.subject)),
+            ["a", "b"]
+        );
+        assert_eq!(
+            warnings[0].to_string(),
+            "the label works.weave.alow has no effect on container a; \
              did you mean works.weave.allow?; see `weave help label-unknown`"
         );
     }

@@ -9,28 +9,33 @@ use weave_common::backoff::Backoff;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, EngineError, Network};
 use weave_ipam::pools::DEFAULT_NETWORK;
-use weave_plugin::default_network::{LEGACY_DRIVER, NetworkError, check, definition};
+use weave_plugin::default_network::{LEGACY_DRIVER, NameInSwarm, NetworkError, check, definition};
 
 /// Delay before a failed creation is retried. The Engine API becomes available within seconds of
 /// the plugin starting.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(250), Duration::from_secs(10));
 
-/// The subject of the warning about the network.
-const SUBJECT: &str = "network weave";
+/// How long the name stays free on a manager after the network's removal, so that the next command
+/// can give it to a swarm network. The API proxy waits for longer than this.
+const MANAGER_DELAY: Duration = Duration::from_secs(3);
 
 /// Ensures that the `weave` network exists while `wanted` is true, and warns if that fails.
 ///
 /// The network is recreated after removal, for example by `docker system prune` while it has no
 /// running containers. Transient Engine errors produce a warning only once the backoff has reached
-/// its maximum. `networks` is the Engine's current network list.
+/// its maximum. `networks` is the Engine's current network list. The network is not created while
+/// the swarm may have one of that name, which it would hide.
 pub(super) async fn reconcile(
     engine: Engine,
     subnet: IpNet,
     mut wanted: watch::Receiver<bool>,
     mut networks: watch::Receiver<Option<Vec<Network>>>,
+    mut name: watch::Receiver<NameInSwarm>,
     warnings: Warnings,
 ) {
+    let source = warnings.source("network weave");
     let mut retries = 0;
+    let mut did_exist = false;
     loop {
         let existing = networks
             .borrow_and_update()
@@ -38,7 +43,16 @@ pub(super) async fn reconcile(
             .flatten()
             .find(|network| network.name == DEFAULT_NETWORK)
             .cloned();
-        let is_wanted = *wanted.borrow_and_update();
+        let in_swarm = *name.borrow_and_update();
+        let is_free = matches!(in_swarm, NameInSwarm::Free | NameInSwarm::MayBeTaken);
+        let is_wanted = *wanted.borrow_and_update() && is_free;
+
+        let was_removed = did_exist && existing.is_none();
+        did_exist = existing.is_some();
+        if was_removed && in_swarm == NameInSwarm::MayBeTaken {
+            sleep(MANAGER_DELAY).await;
+            continue;
+        }
 
         let result = if !is_wanted {
             Ok(())
@@ -53,13 +67,13 @@ pub(super) async fn reconcile(
 
         match result {
             Ok(()) => {
-                warnings.clear(SUBJECT);
+                source.clear();
                 retries = 0;
             }
             Err(NetworkError::Transient(error)) if !BACKOFF.is_at_max(retries) => {
                 tracing::debug!(%error, "failed to create network {DEFAULT_NETWORK}; retrying");
             }
-            Err(error) => warnings.set(SUBJECT, warning(&error)),
+            Err(error) => source.set(warning(&error)),
         }
 
         tokio::select! {
@@ -67,6 +81,7 @@ pub(super) async fn reconcile(
                 return;
             },
             Ok(()) = networks.changed() => {}
+            Ok(()) = name.changed() => {}
             () = sleep(BACKOFF.delay(retries)), if needs_poll => retries += 1,
         }
     }
@@ -104,6 +119,10 @@ mod tests {
 
     use super::*;
 
+    fn free() -> watch::Receiver<NameInSwarm> {
+        watch::channel(NameInSwarm::Free).1
+    }
+
     async fn create(response: (&str, &str)) -> Result<(), NetworkError> {
         let fake = FakeEngine::start(Some("1.41"), [response]);
         super::create(&fake.engine(), "10.32.0.0/12".parse().unwrap()).await
@@ -134,7 +153,14 @@ mod tests {
         let (_always, wanted) = watch::channel(true);
         let (docker, networks) = watch::channel(None);
         let subnet = "10.32.0.0/12".parse().unwrap();
-        let reconciler = reconcile(fake.engine(), subnet, wanted, networks, Warnings::default());
+        let reconciler = reconcile(
+            fake.engine(),
+            subnet,
+            wanted,
+            networks,
+            free(),
+            Warnings::default(),
+        );
         let reconciler = tokio::spawn(reconciler);
         let existing = Network {
             name: DEFAULT_NETWORK.to_owned(),
@@ -166,7 +192,7 @@ mod tests {
         let (warnings, networks) = (Warnings::default(), watch::channel(Some(vec![other])).1);
         let subnet = "10.32.0.0/12".parse().unwrap();
         let engine = Engine::new("/nonexistent/docker.sock");
-        let reconciler = reconcile(engine, subnet, wanted, networks, warnings.clone());
+        let reconciler = reconcile(engine, subnet, wanted, networks, free(), warnings.clone());
         let reconciler = tokio::spawn(reconciler);
         for is_wanted in [true, false] {
             want.send_replace(is_wanted);

@@ -11,13 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
 use weave_attach::is_attachment_network;
 use weave_common::suspects::{Grace, Suspects};
 use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId};
 use weave_docker::engine::Engine;
-use weave_docker::mirror::Containers;
+use weave_docker::mirror::{Containers, Mirror};
 use weave_gateway::is_transit_network;
 use weave_ipam::Ipam;
 use weave_network::{EndpointsByNetwork, JoinedEndpoints, Networks};
@@ -27,12 +26,12 @@ use weave_sandbox::Mounts;
 /// container is starting.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Interval between scans while no sandbox is missing. They visit every endpoint, but find only what
-/// has to outlast [`GRACE`] anyway.
+/// Interval between scans while no sandbox is missing and Docker's networks stay the same. They visit
+/// every endpoint, but find only what has to outlast a grace period anyway.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long an endpoint or network must be unused before it is checked, and between checks. The
-/// Engine records an object only after the driver has created it, and that requires a disk write.
+/// How long an endpoint must be unused before it is checked, and between checks. The Engine records
+/// an endpoint only after the driver has created it, and that requires a disk write.
 const GRACE: Grace = Grace::Time(Duration::from_secs(60));
 
 /// Removes the endpoints and networks that the Engine no longer knows, until shutdown.
@@ -40,18 +39,18 @@ pub(super) async fn run(
     engine: Engine,
     ipam: Ipam,
     networks: Networks,
-    containers: watch::Receiver<Containers>,
+    mut docker: Mirror,
     mounts: Mounts,
 ) {
     let joined = networks.joined();
     let mut unused_endpoints = Suspects::<(EndpointId, NetworkId)>::new(GRACE);
-    let mut empty_networks = Suspects::<NetworkId>::new(GRACE);
     let mut next_scan = Instant::now();
 
     loop {
         tick::sleep(SCAN_INTERVAL).await;
         let (missing, now) = (mounts.missing(), Instant::now());
-        if missing.is_empty() && now < next_scan {
+        let has_changed = docker.networks.borrow_and_update().has_changed();
+        if missing.is_empty() && !has_changed && now < next_scan {
             continue;
         }
         next_scan = now + IDLE_INTERVAL;
@@ -65,14 +64,15 @@ pub(super) async fn run(
         all.retain(|network, _| !is_attachment_network(network) && !is_transit_network(network));
         endpoints.retain(|_, network| !is_attachment_network(network));
 
-        unused_endpoints.record_check(without_container(&all, &containers.borrow()), now);
+        let unused = without_container(&all, &docker.containers.borrow());
+        unused_endpoints.record_check(unused, now);
         endpoints.extend(unused_endpoints.take_due());
 
-        all.retain(|_, endpoints| endpoints.is_empty());
-        empty_networks.record_check(all.into_keys(), now);
-        let empty = BTreeSet::from_iter(empty_networks.take_due());
+        let listed = docker.network_names();
+        all.retain(|network, endpoints| endpoints.is_empty() && !listed.contains_key(network));
+        let unlisted = all.into_keys().collect();
 
-        let (gone_endpoints, gone_networks) = forgotten(&engine, endpoints, empty).await;
+        let (gone_endpoints, gone_networks) = forgotten(&engine, endpoints, unlisted).await;
         remove(&ipam, &networks, gone_endpoints, gone_networks).await;
     }
 }
@@ -96,12 +96,9 @@ async fn remove(
         networks.remove_stale_endpoints(endpoints).await;
     }
 
-    // The requests may have been slow. Keep networks that have gained an endpoint meanwhile.
-    let all = networks.endpoints_by_network();
     for network in gone {
-        if all.get(&network).is_some_and(BTreeSet::is_empty) {
-            tracing::info!(%network, "removing network unknown to Docker");
-            networks.delete(network).await;
+        if networks.delete_if_abandoned(&network).await {
+            tracing::info!(%network, "removed a network unknown to Docker");
         }
     }
 }

@@ -6,6 +6,7 @@ mod endpoint_gc;
 mod lost_networks;
 mod split_networks;
 mod swarm_allocation;
+mod swarm_networks;
 
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -21,6 +22,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     tasks.spawn(retry_swarm_allocations(
         daemon.engine.clone(),
         daemon.docker.clone(),
+        daemon.ipam.clone(),
         PluginName::of(daemon),
     ));
 
@@ -43,9 +45,18 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
             daemon.settings.default_subnet(),
             daemon.wants_network.clone(),
             networks,
+            daemon.default_name.subscribe(),
             daemon.warnings.clone(),
         ));
     }
+    tasks.spawn(swarm_networks::watch(swarm_networks::Dependencies {
+        docker: daemon.docker.clone(),
+        engine: daemon.engine.clone(),
+        mesh: daemon.mesh.clone(),
+        plugin: PluginName::of(daemon),
+        warnings: daemon.warnings.clone(),
+        default_name: daemon.default_name.clone(),
+    }));
 
     // Restoring a network requires the other hosts' records, which `split_networks` loads.
     let (loaded, directory_loaded) = oneshot::channel();
@@ -75,15 +86,20 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         daemon.engine.clone(),
         daemon.ipam.clone(),
         daemon.networks.clone(),
-        daemon.docker.containers.clone(),
+        daemon.docker.clone(),
         daemon.mounts.clone(),
     ));
 }
 
-/// Makes the swarm retry the network allocations that failed while the plugin was disabled.
-async fn retry_swarm_allocations(engine: Engine, docker: Mirror, plugin_name: PluginName) {
+/// Makes the swarm retry the network allocations that have failed.
+async fn retry_swarm_allocations(
+    engine: Engine,
+    docker: Mirror,
+    ipam: weave_ipam::Ipam,
+    plugin_name: PluginName,
+) {
     if let Some(driver) = plugin_name.get().await {
-        swarm_allocation::trigger_retry(engine, driver, docker.swarm).await;
+        swarm_allocation::trigger_retries(engine, driver, ipam, docker.swarm).await;
     }
 }
 

@@ -18,10 +18,6 @@ use weave_plugin::default_network::is_automatic;
 use weave_plugin::network_spec;
 use weave_plugin::sharing::SharingResolver;
 
-/// The subjects of the warnings.
-const SUBJECT: &str = "networks of the same name";
-const MERGED_SUBJECT: &str = "networks of the same subnet";
-
 /// Interval for looking at the services on networks that are separate from their namesakes.
 const SERVICES_INTERVAL: Duration = Duration::from_secs(4);
 
@@ -62,6 +58,8 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
     let mut updates = deps.mesh.subscribe_to(&[Kind::NETWORK]);
     let mut local = LocalNetworks::new();
     let mut separate = Vec::new();
+    let merged_source = deps.warnings.source("networks of the same subnet");
+    let split_source = deps.warnings.source("");
 
     while let Some(event) = updates.recv().await
         && event != MeshEvent::Current
@@ -77,7 +75,7 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
             // A network's first endpoint can change its segment.
             Ok(()) = joined.changed() => true,
             () = tick::sleep(SERVICES_INTERVAL), if !separate.is_empty() => {
-                deps.warnings.note(SUBJECT, warning(&deps, &local, &separate));
+                split_source.replace(warnings(&deps, &local, &separate));
                 continue;
             }
             event = updates.recv() => {
@@ -105,10 +103,9 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
             let records = published.map(|(name, (_, record))| (name, record.encode()));
             deps.mesh.set_records(Kind::NETWORK, &records.collect());
         }
-        deps.warnings.note(MERGED_SUBJECT, merged(&deps, &local));
+        merged_source.replace(merged(&deps, &local));
         separate = separate_namesakes(&deps, &local);
-        deps.warnings
-            .note(SUBJECT, warning(&deps, &local, &separate));
+        split_source.replace(warnings(&deps, &local, &separate));
     }
 }
 
@@ -157,9 +154,9 @@ async fn local_networks(deps: &Dependencies, listed: Vec<Network>) -> LocalNetwo
     local
 }
 
-/// Warns about a network that only its subnets join to one of another name. The driver cannot refuse
-/// that if both were in use before their hosts were connected.
-fn merged(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
+/// Warns about each network that only its subnets join to one of another name. The driver cannot
+/// refuse that if both were in use before their hosts were connected.
+fn merged(deps: &Dependencies, local: &LocalNetworks) -> Vec<Warning> {
     let mut names = BTreeMap::new();
     let mut others = Vec::new();
     for (name, (_, own)) in local {
@@ -169,23 +166,30 @@ fn merged(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
         }
     }
     if names.is_empty() {
-        return None;
+        return Vec::new();
     }
 
     let directory = deps.networks.directory();
     others.extend(directory.filter(|other| names.contains_key(&other.segment)));
-    let (other, record) = others
-        .iter()
-        .find(|(other, record)| names[&record.segment] != other)?;
 
-    let message = format!(
-        "network {} has the same subnet as network {other} on host {}, so they are not isolated \
-         from each other",
-        names[&record.segment], record.host
-    );
-    let remedy = "recreate one with another subnet or, to join them, recreate both with the same \
-                  `-o works.weave.network=NAME`";
-    Some(Warning::new(Code::NETWORK_MERGED, message, remedy))
+    let mut warnings = BTreeMap::new();
+    for (other, record) in &others {
+        let name = names[&record.segment];
+        if name == other {
+            continue;
+        }
+
+        let message = format!(
+            "network {name} has the same subnet as network {other} on host {}, so they are not \
+             isolated from each other",
+            record.host
+        );
+        let remedy = "recreate one with another subnet or, to join them, recreate both with the \
+                      same `-o works.weave.network=NAME`";
+        let warning = Warning::new(Code::NETWORK_MERGED, message, remedy).about(name);
+        warnings.entry(name).or_insert(warning);
+    }
+    warnings.into_values().collect()
 }
 
 fn separate_namesakes(deps: &Dependencies, local: &LocalNetworks) -> Vec<Namesake> {
@@ -201,28 +205,23 @@ fn separate_namesakes(deps: &Dependencies, local: &LocalNetworks) -> Vec<Namesak
     separate
 }
 
-/// Returns a warning about a network that splits a project, or else the first that is cut off.
-fn warning(deps: &Dependencies, local: &LocalNetworks, separate: &[Namesake]) -> Option<Warning> {
-    let mut cut_off = BTreeMap::new();
+/// Returns a warning about each network that splits a project or is cut off.
+fn warnings(deps: &Dependencies, local: &LocalNetworks, separate: &[Namesake]) -> Vec<Warning> {
+    let mut by_network = BTreeMap::new();
     for namesake in separate {
-        let (network, own) = local.get(&namesake.name)?;
+        let Some((network, own)) = local.get(&namesake.name) else {
+            continue;
+        };
+
         let other = &namesake.record;
+        let warning = || describe(deps, network, own, other).about(&network.name);
         if splits_project(deps, namesake) {
-            return Some(describe(deps, network, own, other, "").outage());
-        }
-        if is_cut_off(&network.name, own, other) {
-            cut_off
-                .entry(&network.name)
-                .or_insert((network, own, other));
+            by_network.insert(&network.name, warning().outage());
+        } else if is_cut_off(&network.name, own, other) {
+            by_network.entry(&network.name).or_insert_with(warning);
         }
     }
-
-    let (_, (network, own, other)) = cut_off.pop_first()?;
-    let more = match cut_off.len() {
-        0 => String::new(),
-        more => format!(" (and {more} more such networks)"),
-    };
-    Some(describe(deps, network, own, other, &more))
+    by_network.into_values().collect()
 }
 
 /// Returns whether this is the default network of a Compose project that is spread over both hosts.
@@ -248,12 +247,11 @@ fn describe(
     network: &Network,
     own: &NetworkRecord,
     other: &NetworkRecord,
-    more: &str,
 ) -> Warning {
     if own.segment.is_swarm() || other.segment.is_swarm() {
         let message = format!(
             "network {} is separate from the network of the same name on host {}, because a swarm's \
-             network ends at that swarm{more}",
+             network ends at that swarm",
             network.name, other.host
         );
         let remedy = "on swarm nodes, recreate it with the driver weavemesh, which makes it a local \
@@ -264,7 +262,7 @@ fn describe(
     if own.segment.is_host_only() || other.segment.is_host_only() {
         let message = format!(
             "network {} is separate from the network of the same name on host {}, because the \
-             subnet of at least one is assigned automatically{more}",
+             subnet of at least one is assigned automatically",
             network.name, other.host
         );
         return Warning::new(Code::NETWORK_SPLIT, message, deps.sharing().remedy(network));
@@ -273,7 +271,7 @@ fn describe(
     if own.segment.is_named() != other.segment.is_named() {
         let message = format!(
             "network {} is separate from the network of the same name on host {}, because only \
-             one of them has the option works.weave.network{more}",
+             one of them has the option works.weave.network",
             network.name, other.host
         );
         let remedy = "recreate the other with that option; Compose 2.0 to 5.1 ignores it in \
@@ -304,7 +302,7 @@ fn describe(
     };
 
     let message = format!(
-        "network {} {difference} on {}, so its containers cannot reach each other{more}",
+        "network {} {difference} on {}, so its containers cannot reach each other",
         network.name, other.host
     );
     let remedy = format!("{remedy}, or rename it if the two are unrelated");

@@ -1,4 +1,4 @@
-//! Makes the swarm retry network allocations that failed while the plugin was disabled.
+//! Makes the swarm retry allocations that failed while the plugin was disabled, or had no address.
 //!
 //! No container can join an unallocated network, and the API does not report the failure. Swarm
 //! retries only after five minutes, or after it has freed another allocated network (swarmkit,
@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use weave_docker::engine::{Engine, EngineError, Network};
 use weave_docker::mirror::Swarm;
+use weave_ipam::Ipam;
 
 /// The name of the temporary network. It is fixed, so that the next attempt can clean up after a
 /// failed removal.
@@ -28,6 +29,9 @@ const ATTEMPT_SECONDS: [u64; 9] = [1, 1, 2, 4, 8, 16, 32, 64, 128];
 /// Interval at which the temporary network is checked for allocation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Interval at which the leader checks whether a task that is waiting can now get an address.
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The reason why an attempt may have had no effect.
 #[derive(Debug, Error)]
 enum AttemptError {
@@ -37,20 +41,39 @@ enum AttemptError {
     NotAllocated,
 }
 
-/// Makes the swarm retry failed allocations for `driver`, if this Engine is the leader.
-pub(super) async fn trigger_retry(
+/// Makes the swarm retry failed allocations for `driver` now, and whenever the allocator has gained
+/// addresses that it was refused.
+pub(super) async fn trigger_retries(
     engine: Engine,
     driver: String,
+    ipam: Ipam,
     mut swarm: watch::Receiver<Option<Swarm>>,
 ) {
+    loop {
+        let recoveries = ipam.swarm_recoveries();
+        trigger_retry(&engine, &driver, &mut swarm).await;
+
+        while ipam.swarm_recoveries() == recoveries {
+            let is_leader =
+                |swarm: &Option<Swarm>| swarm.as_ref().and_then(Swarm::leads) == Some(true);
+            if swarm.wait_for(is_leader).await.is_err() {
+                return;
+            }
+            sleep(RECOVERY_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Makes the swarm retry failed allocations for `driver`, if this Engine is the leader.
+async fn trigger_retry(engine: &Engine, driver: &str, swarm: &mut watch::Receiver<Option<Swarm>>) {
     for seconds in ATTEMPT_SECONDS {
         // A manager that becomes leader later allocates all networks at that point.
-        if !leads(&mut swarm).await {
+        if !leads(swarm).await {
             return;
         }
 
         let end = Instant::now() + Duration::from_secs(seconds);
-        match attempt(&engine, &driver, end).await {
+        match attempt(engine, driver, end).await {
             Ok(()) => return,
             Err(error) => tracing::debug!(%error, "failed to trigger swarm network allocation"),
         }

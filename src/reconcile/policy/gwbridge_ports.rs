@@ -37,8 +37,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Interval for restoring the bridge's FDB entries.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 
-const SUBJECT: &str = "gwbridge";
-
 /// A container that Docker lists on the bridge.
 #[derive(Debug)]
 struct Listed {
@@ -73,7 +71,6 @@ pub(super) async fn watch(deps: Dependencies) {
             () = follow_containers(&deps, &guard) => {}
             () = async { _ = protected.wait_for(BTreeSet::is_empty).await } => {}
         }
-        deps.warnings.clear(SUBJECT);
     }
 }
 
@@ -108,6 +105,7 @@ async fn follow_containers(deps: &Dependencies, guard: &GwbridgeGuard) {
     let mut protected = guard.protected();
     let mut networks = deps.docker.networks.clone();
     let mut listing = Listing::new();
+    let source = deps.warnings.source("");
     // The name of the bridge's device, while Docker has nothing to add to the listing.
     let mut known_bridge: Option<String> = None;
     loop {
@@ -136,8 +134,7 @@ async fn follow_containers(deps: &Dependencies, guard: &GwbridgeGuard) {
                 let guard = guard.clone();
                 let installed = blocking(move || guard.identify(bridge, endpoints)).await;
                 must_retry = !is_complete || installed.is_err();
-                let warning = warning(&listing, &sandboxes, installed.err());
-                deps.warnings.note(SUBJECT, warning);
+                source.replace(warnings(&listing, &sandboxes, installed.err()));
             }
             Err(error) => debug!(%error, "failed to list the containers on {GWBRIDGE}"),
         }
@@ -287,40 +284,39 @@ fn locate(
     Ok(located)
 }
 
-fn warning(
+fn warnings(
     listing: &Listing,
     protected: &BTreeSet<PathBuf>,
     failure: Option<GwbridgeError>,
-) -> Option<Warning> {
-    let mut names = Vec::new();
-    for listed in listing.values() {
+) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for listed in listing
+        .values()
+        .filter(|one| protected.contains(&one.sandbox))
+    {
+        let name = &listed.name;
         // A container that is merely stopping is gone after a few attempts.
         let is_lost = listed.endpoint.is_none() && listed.attempts > 3;
-        if (is_lost || failure.is_some()) && protected.contains(&listed.sandbox) {
-            names.push(listed.name.as_str());
-        }
-    }
-    if names.is_empty() {
-        return None;
-    }
 
-    names.sort_unstable();
-    let names = names.join(" ");
-    Some(match failure {
-        Some(error) => Warning::new(
-            Code::POLICY_GAP,
-            format!("network policy does not protect {names} on {GWBRIDGE}: {error}"),
-            "enable NF_TABLES_BRIDGE and NFT_CT in the kernel; the daemon keeps retrying",
-        ),
-        None => Warning::new(
-            Code::POLICY_GAP,
-            format!(
-                "other containers can use the addresses of {names} on {GWBRIDGE}: cannot \
-                 find their ports on that bridge"
+        let warning = match &failure {
+            Some(error) => Warning::new(
+                Code::POLICY_GAP,
+                format!("network policy does not protect {name} on {GWBRIDGE}: {error}"),
+                "enable NF_TABLES_BRIDGE and NFT_CT in the kernel; the daemon keeps retrying",
             ),
-            format!("run `docker restart {names}`"),
-        ),
-    })
+            None if is_lost => Warning::new(
+                Code::POLICY_GAP,
+                format!(
+                    "other containers can use the addresses of {name} on {GWBRIDGE}: cannot find \
+                     its port on that bridge"
+                ),
+                format!("run `docker restart {name}`"),
+            ),
+            None => continue,
+        };
+        warnings.push(warning.about(name));
+    }
+    warnings
 }
 
 #[cfg(test)]
@@ -343,13 +339,15 @@ mod tests {
         let listing = Listing::from([listed("db", 9), listed("new", 1), listed("open", 9)]);
         let protected = BTreeSet::from(["db".into(), "new".into()]);
 
-        let lost = warning(&listing, &protected, None).unwrap();
-        assert!(lost.message.contains("of db on"), "{lost}");
-
+        let subjects = |protected, failure| {
+            let warnings = warnings(&listing, protected, failure).into_iter();
+            Vec::from_iter(warnings.map(|warning| warning.subject))
+        };
         let failure = io::Error::other("broken").into();
-        let failed = warning(&listing, &protected, Some(failure)).unwrap();
-        assert!(failed.message.contains("protect db new on"), "{failed}");
+        let nobody = BTreeSet::new();
 
-        assert_eq!(warning(&listing, &BTreeSet::new(), None), None);
+        assert_eq!(subjects(&protected, None), ["db"]);
+        assert_eq!(subjects(&protected, Some(failure)), ["db", "new"]);
+        assert_eq!(subjects(&nobody, None), [""; 0]);
     }
 }

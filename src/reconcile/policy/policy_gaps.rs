@@ -7,9 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use weave_common::types::parse_bool;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::Network;
 use weave_docker::mirror::Container;
+use weave_labels::keys::TRUSTED;
 use weave_policy::{ALLOW, EGRESS, Gap, POLICY_LABELS};
 
 /// The containers and networks of this host that are searched for policy gaps.
@@ -28,9 +30,8 @@ pub(super) struct Host<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
     pub all: Vec<Gap>,
-    /// The messages about the gaps that the user may be unaware of.
-    problems: Vec<String>,
-    remedies: BTreeSet<&'static str>,
+    /// The warnings about the gaps that the user may be unaware of.
+    pub warnings: Vec<Warning>,
 }
 
 impl Host<'_> {
@@ -74,7 +75,8 @@ impl Host<'_> {
         let reason = format!("it uses the network namespace of {owner_name}");
         let mut own_labels = POLICY_LABELS.into_iter();
         if let Some(key) = own_labels.find(|key| sidecar.labels.has(key) && differs(key)) {
-            gaps.warn(ineffective(key, sidecar, &reason), REMEDY);
+            gaps.warnings
+                .push(ineffective(key, sidecar, &reason, REMEDY));
             gaps.add(sidecar, reason);
         } else if self.has_rules(sidecar) {
             gaps.add(sidecar, reason);
@@ -86,7 +88,7 @@ impl Host<'_> {
         {
             let reason = format!("{} shares its network namespace", sidecar.name);
             if owner.labels.has(ALLOW) && !sidecar.labels.has(ALLOW) {
-                gaps.warn(incomplete(owner, &reason), REMEDY);
+                gaps.warnings.push(incomplete(owner, &reason, REMEDY));
             }
             gaps.add(owner, reason);
         }
@@ -119,12 +121,14 @@ impl Host<'_> {
             }
         }
 
+        let is_accepted = container.labels.any(TRUSTED).map(parse_bool) == Some(Ok(true));
         for reason in reasons {
             // A network's option promises nothing about other networks, but a label does.
             if !self.connected.contains_key(container.id.as_str()) {
-                gaps.warn(ineffective(ALLOW, container, &reason), REMEDY);
-            } else if container.labels.has(ALLOW) {
-                gaps.warn(incomplete(container, &reason), REMEDY);
+                gaps.warnings
+                    .push(ineffective(ALLOW, container, &reason, REMEDY));
+            } else if container.labels.has(ALLOW) && !is_accepted {
+                gaps.warnings.push(incomplete(container, &reason, REMEDY));
             }
             gaps.add(container, reason);
         }
@@ -156,35 +160,22 @@ impl Host<'_> {
 }
 
 impl Gaps {
-    pub(super) fn warning(&self) -> Option<Warning> {
-        if self.problems.is_empty() {
-            return None;
-        }
-        let remedies: Vec<_> = self.remedies.iter().copied().collect();
-        let message = self.problems.join("; ");
-        let remedy = remedies.join("; ");
-        Some(Warning::new(Code::POLICY_GAP, message, remedy))
-    }
-
     fn add(&mut self, container: &Container, reason: String) {
         let container = container.name.clone();
         self.all.push(Gap { container, reason });
     }
-
-    fn warn(&mut self, problem: String, remedy: &'static str) {
-        self.problems.push(problem);
-        self.remedies.insert(remedy);
-    }
 }
 
-fn ineffective(label: &str, container: &Container, reason: &str) -> String {
+fn ineffective(label: &str, container: &Container, reason: &str, remedy: &str) -> Warning {
     let name = &container.name;
-    format!("the label {label} has no effect on container {name}: {reason}")
+    let message = format!("the label {label} has no effect on container {name}: {reason}");
+    Warning::new(Code::POLICY_GAP, message, remedy).about(name)
 }
 
-fn incomplete(container: &Container, reason: &str) -> String {
+fn incomplete(container: &Container, reason: &str, remedy: &str) -> Warning {
     let name = &container.name;
-    format!("network policy only partly protects container {name}: {reason}")
+    let message = format!("network policy only partly protects container {name}: {reason}");
+    Warning::new(Code::POLICY_GAP, message, remedy).about(name)
 }
 
 #[cfg(test)]
@@ -238,7 +229,8 @@ mod tests {
 
         let gaps = host.find_gaps();
         let names: BTreeSet<_> = gaps.all.iter().map(|gap| gap.container.as_str()).collect();
-        (Vec::from_iter(names).join(" "), gaps.problems.join("; "))
+        let messages = Vec::from_iter(gaps.warnings.iter().map(|one| one.message.as_str()));
+        (Vec::from_iter(names).join(" "), messages.join("; "))
     }
 
     #[track_caller]

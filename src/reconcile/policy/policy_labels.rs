@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_docker::mirror::Query;
 use weave_gateway::Request;
 use weave_linux::interfaces::GWBRIDGE;
@@ -22,14 +22,16 @@ pub(super) async fn sync(daemon: Arc<Subsystems>) {
     let mut networks = daemon.docker.networks.clone();
     let mut assigned = AssignedAddresses::default();
     let mut previous = Arc::default();
+    let gaps = daemon.warnings.source("");
+    let ignored = daemon.warnings.source("");
 
     loop {
         let current = locals.borrow_and_update().clone();
         if let Some(current) = current {
-            report_gaps(&daemon, &current);
+            report_gaps(&daemon, &current, &gaps);
             report_addresses(&daemon, &current, &mut assigned);
             identify(&daemon, &current, &previous);
-            report_ignored_labels(&daemon.warnings, &current);
+            ignored.replace(ignored_labels(&current));
             previous = current;
         }
 
@@ -48,7 +50,7 @@ fn has_option(local: &Local) -> bool {
 }
 
 /// Publishes the ways around network policy, once Docker's networks are known.
-fn report_gaps(daemon: &Subsystems, locals: &ById) {
+fn report_gaps(daemon: &Subsystems, locals: &ById, source: &WarningSource) {
     let Some(networks) = daemon.docker.networks.borrow().clone() else {
         return;
     };
@@ -79,7 +81,7 @@ fn report_gaps(daemon: &Subsystems, locals: &ById) {
     }
 
     let gaps = host.find_gaps();
-    daemon.warnings.note("policy gaps", gaps.warning());
+    source.replace(gaps.warnings);
     daemon.policy.set_gaps(gaps.all);
 }
 
@@ -138,51 +140,37 @@ fn identify(daemon: &Subsystems, locals: &ById, previous: &ById) {
 }
 
 /// Warns about the labels that policy must disregard.
-fn report_ignored_labels(warnings: &Warnings, locals: &ById) {
-    let mut without_image = Vec::new();
-    let mut ignored = Vec::new();
+fn ignored_labels(locals: &ById) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     for local in locals.values().filter(|one| !one.endpoints.is_empty()) {
         let name = &local.container.name;
         match &local.labels {
             Some(labels) if labels.is_image_known() => {
                 for key in Workload::ignored_labels(labels, has_option(local)) {
-                    ignored.push(format!("{key} on container {name}"));
+                    warnings.push(inherited_label(name, key));
                 }
             }
-            Some(_) => without_image.push(name.as_str()),
+            Some(_) => warnings.push(removed_image(name)),
             None => {}
         }
     }
-
-    warnings.note("removed images", removed_images(&without_image));
-    warnings.note("inherited labels", inherited_labels(&ignored));
+    warnings
 }
 
-fn removed_images(containers: &[&str]) -> Option<Warning> {
-    if containers.is_empty() {
-        return None;
-    }
-
+fn removed_image(container: &str) -> Warning {
     let message = format!(
-        "the image of container {} was removed or is unreadable, so network policy treats all \
-         labels as inherited: they name no project, grant nothing and cannot enable audit mode",
-        containers.join(", ")
+        "the image of container {container} was removed or is unreadable, so network policy treats \
+         all labels as inherited: they name no project, grant nothing and cannot enable audit mode"
     );
-    let remedy = "recreate the container";
-    Some(Warning::new(Code::POLICY_LABELS, message, remedy))
+    Warning::new(Code::POLICY_LABELS, message, "recreate the container").about(container)
 }
 
-fn inherited_labels(labels: &[String]) -> Option<Warning> {
-    if labels.is_empty() {
-        return None;
-    }
-
+fn inherited_label(container: &str, key: &str) -> Warning {
     let message = format!(
-        "network policy ignores the label {}, because the image has the same value and must not \
-         grant access",
-        labels.join(", ")
+        "network policy ignores the label {key} on container {container}, because the image has \
+         the same value and must not grant access"
     );
     let remedy = "remove the label from the image, or give the container another value; to \
                   confirm the image's, write `yes` for `true`, or end a list with a comma";
-    Some(Warning::new(Code::POLICY_LABELS, message, remedy))
+    Warning::new(Code::POLICY_LABELS, message, remedy).about(container)
 }

@@ -13,6 +13,8 @@ const KINDS: [(&str, &str); 22] = [
     ("mount ", "a mount has failed"),
     ("mounting ", "a mount has failed"),
     ("no such image", "its image is missing"),
+    // Swarm counts the nodes that each reason rules out, and constraints are meant to do that.
+    ("missing plugin", "no suitable node (missing plugin)"),
     (
         "insufficient resources",
         "no suitable node (insufficient resources)",
@@ -21,7 +23,6 @@ const KINDS: [(&str, &str); 22] = [
         "constraints not satisfied",
         "no suitable node (constraints not satisfied)",
     ),
-    ("missing plugin", "no suitable node (missing plugin)"),
     ("no suitable node", "no suitable node"),
     ("unhealthy container", "its health check fails"),
     ("port is already allocated", "its port is in use"),

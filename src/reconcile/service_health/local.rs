@@ -9,6 +9,7 @@ use tokio::sync::{broadcast, watch};
 use tracing::debug;
 use weave_attach::AttachedEndpoints;
 use weave_common::labels::ContainerLabels;
+use weave_common::lookup::short_id;
 use weave_common::store::{Discard, Document, Saved};
 use weave_common::suspects::{Grace, Suspects};
 use weave_common::swarm::TaskState;
@@ -57,6 +58,8 @@ pub(super) struct LocalServices<'a> {
     listed_at: Option<Instant>,
 
     running: Containers,
+    /// The short IDs of the containers that have lost their name to another host.
+    replaced: watch::Receiver<BTreeSet<String>>,
     restarted: BTreeMap<String, Restarted>,
     stopped: Stopped,
     /// The IDs of the containers that own the `attached` endpoints.
@@ -85,6 +88,7 @@ impl<'a> LocalServices<'a> {
             changed_at: Instant::now(),
             listed_at: None,
             running: Containers::default(),
+            replaced: daemon.replaced_containers(),
             restarted: BTreeMap::new(),
             stopped: Stopped::default(),
             attached_ids: BTreeSet::new(),
@@ -209,7 +213,8 @@ impl<'a> LocalServices<'a> {
 
         let has_changed = self.docker.containers.borrow_and_update().has_changed()
             | self.docker.networks.borrow_and_update().has_changed()
-            | self.attached.borrow_and_update().has_changed();
+            | self.attached.borrow_and_update().has_changed()
+            | self.replaced.borrow_and_update().has_changed();
         if has_changed || restarted != self.restarted {
             self.changed_at = now;
         }
@@ -324,7 +329,10 @@ impl<'a> LocalServices<'a> {
         let mut is_ready = false;
         if running.is_some() && fault.is_none() {
             fault = self.fault_while_running(&container, &labels).await;
-            is_ready = container.state.is_ready() && !self.has_lost_network(&container);
+            is_ready = container.state.is_ready()
+                && !self.running.has_ended(&container)
+                && !self.has_lost_network(&container)
+                && !self.replaced.borrow().contains(short_id(&container.id));
         }
         Ok(Some(Replica {
             networks: self.networks(&container, &identity),

@@ -236,6 +236,9 @@ impl<'a> Slot<'a> {
         if self.tasks().any(|task| task.status.state == "complete") {
             return "a task has exited with code 0".to_owned();
         }
+        if self.current.status.state == "new" {
+            return "a task is waiting for an address".to_owned();
+        }
         format!("a task is in the state {}", self.current.status.state)
     }
 }

@@ -68,6 +68,7 @@ pub(super) async fn watch(
 ) {
     let mut docker = daemon.docker.clone();
     docker.service_list.mark_changed();
+    let source = daemon.warnings.source("swarm quorum");
     let mut followed = BTreeMap::new();
     let mut had_quorum_at = Instant::now();
 
@@ -87,9 +88,7 @@ pub(super) async fn watch(
             had_quorum_at = Instant::now();
         }
         let is_lost = had_quorum_at.elapsed() > ELECTION_TIMEOUT;
-        daemon
-            .warnings
-            .note("swarm quorum", is_lost.then(quorum_warning));
+        source.replace(is_lost.then(quorum_warning));
 
         let services = is_known.then(|| placements(&followed));
         if *output.borrow() != services {

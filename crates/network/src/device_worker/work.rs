@@ -88,9 +88,23 @@ impl Work {
 
     /// Removes and returns the highest-priority job that is due.
     pub(super) fn next(&mut self, now: Instant) -> Option<Job> {
-        let (subject, _) = self.jobs.iter().find(|(_, job)| job.due <= now)?;
-        let subject = subject.clone();
+        let mut due = self.jobs.iter().filter(|(_, job)| job.due <= now);
+        let urgent = due.clone().find(|(_, job)| self.is_for_tunnel(job));
+        let subject = urgent.or_else(|| due.next())?.0.clone();
         self.jobs.remove(&subject)
+    }
+
+    /// Returns whether the tunnel's traffic depends on a job. After a restart, that traffic waits
+    /// for its segment, whereas the kernel has kept forwarding on the others.
+    fn is_for_tunnel(&self, job: &Job) -> bool {
+        match &job.desired {
+            DesiredState::Forwarding(_, forwarding) => forwarding.uses_tunnel(),
+            DesiredState::Segment(spec) => {
+                let waiting = self.jobs.get(&Subject::Forwarding(spec.id.clone()));
+                waiting.is_some_and(|waiting| self.is_for_tunnel(waiting))
+            }
+            _ => false,
+        }
     }
 
     /// Returns whether any segment is still waiting for its first setup attempt.
@@ -206,6 +220,7 @@ mod tests {
     use std::sync::Arc;
 
     use weave_common::forwarding::{Forwarding, Via};
+    use weave_common::types::PeerId;
     use weave_datapath::SegmentSpec;
 
     use super::*;
@@ -215,8 +230,12 @@ mod tests {
     }
 
     fn devices() -> DesiredState {
+        devices_of(segment())
+    }
+
+    fn devices_of(id: SegmentId) -> DesiredState {
         DesiredState::Segment(SegmentSpec {
-            id: segment(),
+            id,
             vni: 7.try_into().unwrap(),
             mtu: 1450,
             vxlan: true,
@@ -336,6 +355,33 @@ mod tests {
         let job = work.next(now).unwrap();
         work.finish(job, unknown(), now);
         assert_eq!(work.poll_timeout(), None);
+    }
+
+    #[test]
+    fn the_segments_that_use_the_tunnel_are_restored_first() {
+        let names = ["a", "b", "c"];
+        for encrypted in names.map(SegmentId::of_name) {
+            let (mut work, now) = (Work::default(), Instant::now());
+            for id in names.map(SegmentId::of_name) {
+                let mut forwarding = Forwarding::default();
+                if id == encrypted {
+                    forwarding.flood = Arc::new([Via::Tunnel(PeerId::from_bytes([1; 16]))].into());
+                }
+                work.add(DesiredState::Forwarding(id.clone(), forwarding), now);
+                work.add(devices_of(id), now);
+            }
+
+            let early = work.next(now).unwrap();
+            work.finish(
+                early,
+                Err(DatapathError::UnknownSegment(encrypted.clone())),
+                now,
+            );
+            let done = drain(&mut work, now);
+            assert_eq!(done[0], devices_of(encrypted.clone()));
+            assert!(matches!(&done[1], DesiredState::Forwarding(id, _) if *id == encrypted));
+            assert_eq!(done.len(), 2 * names.len());
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use weave_common::swarm::{is_same_slot, slot_number};
 use weave_common::types::SegmentId;
 use weave_common::warnings::{Code, Warning};
 
+use super::claims;
 use super::endpoint::Endpoint;
 use super::local::LocalHost;
 use super::peers::Peers;
@@ -89,7 +90,7 @@ fn check_local_address(
 }
 
 /// Returns whether a new local endpoint with `address` would conflict with an existing one on any
-/// host.
+/// host. Absent hosts count here, because the allocator can choose another address.
 pub(super) fn is_used(local: &LocalHost, peers: &Peers, address: IpNet) -> bool {
     let subnet = address.trunc();
     let mut segments: BTreeSet<_> = local
@@ -114,7 +115,8 @@ pub(super) fn is_used_on(
 ) -> bool {
     let mut endpoints = local.endpoints_on(segment);
     endpoints.any(|endpoint| endpoint.has_address(ip))
-        || !peers.current_holders(segment, Address::Ip(ip)).is_empty()
+        || !peers.holders(segment, Address::Ip(ip)).is_empty()
+        || peers.departed.had(segment, ip)
 }
 
 /// Returns a warning for each IP or MAC address conflict that involves a local endpoint.
@@ -134,12 +136,15 @@ pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<Warning> {
 
         for address in endpoint.spec.addresses() {
             for other in peers.current_holders(&segment, Address::Ip(address)) {
-                let conflict = format!(
+                let mut conflict = format!(
                     "address {address} of {} is also used by {} on host {}",
                     endpoint.description(),
                     other.description(),
                     other.host(),
                 );
+                if claims::is_displaced(endpoint, peers, &segment) {
+                    conflict += ", which keeps it, so the packets of the former are dropped";
+                }
                 let names = endpoint.container.as_deref().zip(other.record.container);
                 let is_replaced = names.is_some_and(|(own, theirs)| {
                     slot_number(own).is_some() && is_same_slot(own, theirs)
@@ -192,7 +197,7 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
         Warning::new(Code::SWARM_ADDRESS_CONFLICT, message, remedy).outage()
     } else {
         let remedy = "if their networks are unrelated, recreate one with another --subnet or \
-                      works.weave.network; otherwise, restart one of them, and give each host its \
+                      works.weave.network; otherwise, restart the newer one, and give each host its \
                       own part of the subnet (`--ip-range`)";
         Warning::new(Code::ADDRESS_CONFLICT, conflict, remedy).outage()
     }

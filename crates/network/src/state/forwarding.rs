@@ -13,13 +13,13 @@ use weave_common::forwarding::{Forwarding, Via};
 use weave_common::types::{Mac, PeerId, SegmentId};
 use weave_mesh::Kind;
 
-use super::container_mtu;
 use super::learned::LearnedMacs;
 use super::local::LocalHost;
 use super::multicast::{self, Flooding};
 use super::neighbours::{self, OwnerTracker};
 use super::peers::{EndpointChange, Peers};
 use super::remote::Address;
+use super::{claims, container_mtu};
 
 /// The forwarding of each local segment, and the parts of it that are out of date.
 ///
@@ -160,6 +160,7 @@ impl Forwarder {
         }
         is_changed |= table.update_neighbours(inputs, changes.ips);
         is_changed |= table.update_macs(inputs, changes.macs);
+        is_changed |= table.update_displaced(inputs);
 
         is_changed.then(|| table.forwarding.clone())
     }
@@ -251,6 +252,13 @@ impl Table {
             *current = None;
             was_pruning
         }
+    }
+
+    fn update_displaced(&mut self, inputs: Inputs<'_>) -> bool {
+        let ports = claims::displaced_ports(inputs.local, inputs.peers, inputs.segment);
+        let is_changed = ports != self.forwarding.displaced;
+        self.forwarding.displaced = ports;
+        is_changed
     }
 
     fn update_macs(&mut self, inputs: Inputs<'_>, macs: BTreeSet<Mac>) -> bool {

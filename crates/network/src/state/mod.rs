@@ -16,8 +16,10 @@
 //! drain [`NetworkState::poll_action`] until it returns `None`.
 
 mod action;
+mod claims;
 mod conflicts;
 mod container_mtu;
+mod departed;
 mod endpoint;
 mod forwarding;
 mod learned;
@@ -36,6 +38,7 @@ mod vni;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -288,9 +291,14 @@ impl NetworkState {
     }
 
     /// Returns whether a new local endpoint with `address` would conflict with an existing one on
-    /// any host.
+    /// any host, including one that is absent.
     pub(super) fn is_used(&self, address: IpNet) -> bool {
         conflicts::is_used(&self.local, &self.peers, address)
+    }
+
+    /// Stops avoiding the addresses of hosts that departed long ago.
+    pub(super) fn expire_departed(&mut self, now: std::time::Instant) {
+        self.peers.departed.expire(now);
     }
 
     /// Like [`Self::is_used`], for an endpoint on `segment`.
@@ -570,10 +578,12 @@ impl NetworkState {
 
 /// Local endpoints.
 impl NetworkState {
-    /// Creates an endpoint, replacing any with the same ID, and returns its MAC address.
+    /// Creates an endpoint, replacing any with the same ID, and returns its MAC address. `now`
+    /// is the time since 1970.
     pub(super) fn handle_create_endpoint(
         &mut self,
         spec: EndpointSpec,
+        now: Duration,
     ) -> Result<Mac, NetworkError> {
         let Some(network) = self.local.network(&spec.network) else {
             return Err(NetworkError::UnknownNetwork(spec.network));
@@ -593,7 +603,8 @@ impl NetworkState {
         }
 
         let mac = spec.mac.unwrap_or_else(|| mac_of_endpoint(&spec.endpoint));
-        let claim = self.winning_claim(&segment, &spec, mac);
+        let claim =
+            claims::of_new_endpoint(self.rival_claims(&segment, &spec, mac).into_iter(), now);
         self.add_endpoint(Endpoint::new(spec, mac, claim));
         Ok(mac)
     }
@@ -740,16 +751,11 @@ impl NetworkState {
         self.remove_unused_swarm_networks(|id| networks.contains(id));
     }
 
-    /// Returns a claim number above all known claims to the addresses of a new endpoint.
-    fn winning_claim(&self, segment: &SegmentId, spec: &EndpointSpec, mac: Mac) -> u64 {
+    /// Returns the claims of other hosts to the addresses of a new endpoint.
+    fn rival_claims(&self, segment: &SegmentId, spec: &EndpointSpec, mac: Mac) -> Vec<u64> {
         let addresses = spec.addresses().map(Address::Ip).chain([Address::Mac(mac)]);
-        let highest = addresses
-            .flat_map(|address| self.peers.holders(segment, address))
-            .map(|holder| holder.record.claim)
-            .max();
-
-        // A faulty peer may have claimed `u64::MAX`.
-        highest.unwrap_or(0).saturating_add(1)
+        let holders = addresses.flat_map(|address| self.peers.holders(segment, address));
+        holders.map(|holder| holder.record.claim).collect()
     }
 
     fn add_endpoint(&mut self, endpoint: Endpoint) {

@@ -9,6 +9,7 @@ use weave_common::forwarding::Via;
 use weave_common::types::{Mac, PeerId, SegmentId};
 use weave_mesh::{Kind, Presence, Records};
 
+use super::departed::Departed;
 use super::endpoint::describe_endpoint;
 use super::remote::{Address, RemoteIndex, addresses_of};
 use crate::record::{EndpointRecord, LearnedRecord, Listeners, Record, SegmentRecord};
@@ -21,6 +22,7 @@ use crate::{EncryptionSettings, SelectedTransport, Transport};
 pub(super) struct Peers {
     peers: BTreeMap<PeerId, Peer>,
     joined: BTreeMap<SegmentId, RemoteIndex>,
+    pub(super) departed: Departed,
 }
 
 #[derive(Debug, Default)]
@@ -200,9 +202,14 @@ impl Peers {
         presence: Presence,
         mut on_change: impl FnMut(&SegmentId, EndpointChange<'_>),
     ) {
-        let old = self
-            .get_or_insert(owner)
-            .replace(Kind::ENDPOINT, records, presence);
+        let peer = self.get_or_insert(owner);
+        let is_dropped = records.is_empty() && !peer.reachable;
+        let old = peer.replace(Kind::ENDPOINT, records, presence);
+        if !is_dropped {
+            self.departed.remove(owner);
+        } else if !old.is_empty() {
+            self.departed.insert(owner, old.clone());
+        }
 
         let mut released = BTreeSet::new();
         for change in records.changes_since(&old) {

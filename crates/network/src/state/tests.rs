@@ -101,9 +101,14 @@ fn a_mac_that_two_hosts_claim_goes_to_the_later_claim() {
         mac: Some(Mac::new([2, 0, 0, 0, 0, 7])),
         ..endpoint_spec("swarm0", id, "10.5.0.3/16")
     };
-    two.state.handle_create_endpoint(with_mac("e2")).unwrap();
+    two.state
+        .handle_create_endpoint(with_mac("e2"), std::time::Duration::ZERO)
+        .unwrap();
     exchange(&mut two, &mut three);
-    three.state.handle_create_endpoint(with_mac("e3")).unwrap();
+    three
+        .state
+        .handle_create_endpoint(with_mac("e3"), std::time::Duration::ZERO)
+        .unwrap();
     exchange(&mut one, &mut three);
     exchange(&mut one, &mut two);
     let forwarding = one.forwarding();
@@ -235,7 +240,9 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
             mac: Some(mac),
             ..endpoint_spec("n1", "e1", address)
         };
-        host.state.handle_create_endpoint(spec).unwrap();
+        host.state
+            .handle_create_endpoint(spec, std::time::Duration::ZERO)
+            .unwrap();
     }
     assert_eq!(one.state.view().status().warnings, []);
     exchange(&mut one, &mut two);
@@ -253,7 +260,9 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
         mac: Some(mac),
         ..endpoint_spec("n1", "e2", "10.5.0.4/16")
     };
-    one.state.handle_create_endpoint(spec).unwrap();
+    one.state
+        .handle_create_endpoint(spec, std::time::Duration::ZERO)
+        .unwrap();
     assert_eq!(one.state.view().status().warnings.len(), 3);
 }
 
@@ -751,7 +760,9 @@ fn multicast_network(order: &[u8], opted_in: Option<u8>, attached: Option<u8>) -
         host.add(&network, &format!("10.{n}.0.0/16"), options);
         let mut spec = endpoint_spec(&network, &endpoint, &format!("10.{n}.0.2/16"));
         spec.wants_multicast = [opted_in, attached].contains(&Some(n)).then_some(true);
-        host.state.handle_create_endpoint(spec).unwrap();
+        host.state
+            .handle_create_endpoint(spec, std::time::Duration::ZERO)
+            .unwrap();
         let routes = host.join(&network, &endpoint, "/ns/a").connected_routes;
         let repeated = host.join(&network, &endpoint, "/ns/a").connected_routes;
         assert_eq!(repeated, routes);
@@ -814,7 +825,9 @@ fn the_other_subnets_of_a_network_are_on_link() {
 
     let mut spec = endpoint_spec("n1", "e2", "10.6.0.2/25");
     spec.ipv6 = Some("fd01::2/64".parse().unwrap());
-    host.state.handle_create_endpoint(spec).unwrap();
+    host.state
+        .handle_create_endpoint(spec, std::time::Duration::ZERO)
+        .unwrap();
     let joined = host.join("n1", "e2", "/ns/b").connected_routes;
     assert_eq!(joined, [route("10.5.0.0/25"), route("fd00::/64")]);
 
@@ -832,7 +845,9 @@ fn an_endpoint_can_override_the_multicast_default() {
     host.network("n1", "10.5.0.0/16");
     let mut spec = endpoint_spec("n1", "e1", "10.5.0.2/16");
     spec.wants_multicast = Some(false);
-    host.state.handle_create_endpoint(spec).unwrap();
+    host.state
+        .handle_create_endpoint(spec, std::time::Duration::ZERO)
+        .unwrap();
     assert_eq!(host.join("n1", "e1", "/ns/a").connected_routes.len(), 0);
     let mut again = host.restarted();
     assert_eq!(again.join("n1", "e1", "/ns/a").connected_routes.len(), 0);
@@ -1174,7 +1189,8 @@ impl Host {
         ip: &str,
     ) -> Result<Mac, NetworkError> {
         let spec = endpoint_spec(network, id, ip);
-        self.state.handle_create_endpoint(spec)
+        self.state
+            .handle_create_endpoint(spec, std::time::Duration::ZERO)
     }
 
     fn join(&mut self, network: &str, id: &str, sandbox: &str) -> JoinInfo {

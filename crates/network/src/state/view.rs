@@ -145,7 +145,7 @@ impl View<'_> {
             .collect()
     }
 
-    fn transports(&self) -> Vec<TransportStatus> {
+    pub(crate) fn transports(&self) -> Vec<TransportStatus> {
         let largest_packets = container_mtu::largest_packets(self.local, self.peers);
 
         // Frames are still forwarded to the endpoints of an unreachable peer.

@@ -41,6 +41,7 @@ impl FixedOwners {
     /// about those that conflict.
     pub async fn run(self, docker: Mirror, mesh: Mesh, store: Store, warnings: Warnings) {
         let mut events = mesh.subscribe_to(&[Kind::FIXED]);
+        let source = warnings.source("owners of fixed addresses");
         let mut templates = docker.service_templates;
         let mut saved = Saved::load(&DOCUMENT, &store);
 
@@ -74,7 +75,7 @@ impl FixedOwners {
 
             let conflicts = own.as_deref().and_then(claims::conflicts);
             let overflow = own.as_deref().and_then(claims::overflow);
-            warnings.note("owners of fixed addresses", overflow.or(conflicts));
+            source.replace(overflow.or(conflicts));
             if let Some(own) = own {
                 saved.update(own);
             }

@@ -48,7 +48,11 @@ pub(crate) fn assemble(
         networks,
         ipam,
         engine,
+        datapath: weave_datapath::HostDatapath::unavailable(
+            weave_datapath::DatapathError::Multiple(Vec::new()),
+        ),
         interceptor: None,
+        name_owners: None,
         fixed_owners: FixedOwners::default(),
         swarm_tasks: Arc::new(NoTasks),
         failed_waits: Arc::default(),
@@ -94,6 +98,7 @@ impl IpamGuard {
             default_subnet: "10.32.0.0/12".parse().unwrap(),
             init: Init::Consensus { expected: 1 },
             takeover_after: None,
+            may_be_stray: false,
         };
         let (events, mesh_events) = mpsc::channel(1);
         let ipam = Ipam::start(config, dir.path(), drop, mesh_events).unwrap();

@@ -24,6 +24,22 @@ impl Chains {
         }
     }
 
+    /// Turns the chains `before` into these. Those that are the same in both are left alone.
+    pub(super) fn replace(mut self, mut before: Self, batch: &mut Batch) {
+        let unchanged = Vec::from_iter(self.0.extract_if(.., |chain| before.0.contains(chain)));
+        before.0.retain(|chain| !unchanged.contains(chain));
+
+        for (name, _) in &before.0 {
+            batch.flush_chain(name);
+        }
+        for (name, _) in &before.0 {
+            if self.0.iter().all(|(other, _)| other != name) {
+                batch.delete_chain(name);
+            }
+        }
+        self.create(batch);
+    }
+
     pub(super) fn delete(self, batch: &mut Batch) {
         // A chain cannot be deleted while a rule refers to it.
         for (name, _) in &self.0 {

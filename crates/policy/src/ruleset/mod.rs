@@ -104,6 +104,14 @@ pub(super) fn add_port(batch: &mut Batch, port: &str, rules: Option<&PortRules>)
     }
 }
 
+/// Changes the rules of a port, and adds the request sets that it lacks.
+pub(super) fn change_port(batch: &mut Batch, port: &str, before: &PortRules, after: &PortRules) {
+    for set in replies::sets(port, after) {
+        set.create(batch);
+    }
+    port_chains(port, after).replace(port_chains(port, before), batch);
+}
+
 /// Undoes [`add_port`], except for the request sets.
 pub(super) fn remove_port(batch: &mut Batch, port: &str, rules: Option<&PortRules>) {
     for map in [INPUTS, OUTPUTS] {

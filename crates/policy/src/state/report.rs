@@ -114,24 +114,27 @@ impl PolicyState {
         warnings
     }
 
+    /// Returns the option that protects another host's containers on a segment, if any.
+    pub(crate) fn option_elsewhere(&self, segment: &SegmentId) -> Option<Rules> {
+        let mut containers = self.remote_containers(segment);
+        containers.find_map(|(_, party)| party.guard?.option)
+    }
+
+    /// Returns one container of each other host on a segment, which can have 100,000.
+    fn remote_containers(&self, segment: &SegmentId) -> impl Iterator<Item = (PeerId, Party)> {
+        self.hosts.iter().filter_map(|(id, host)| {
+            let values = host.parties.iter();
+            let mut parties = values.filter_map(|(_, value)| decode_on(segment, value));
+            Some((*id, parties.find(is_container)?))
+        })
+    }
+
     /// Warns if standalone hosts have created a network with different options.
     fn option_warning(&self, network: &NetworkView) -> Option<Warning> {
-        // The host's own endpoints have no identity, and the option does not apply to them. One
-        // container stands for each other host, because a segment can have 100,000.
-        let is_container =
-            |party: &Party| party.segment == network.segment && party.identity.is_some();
-        let local = self
-            .local
-            .values()
-            .filter(|local| is_container(&local.party));
-        let local = local.map(|local| (self.me, Party::clone(&local.party)));
-        let remote = self.hosts.iter().filter_map(|(id, host)| {
-            let mut parties = host
-                .parties
-                .iter()
-                .filter_map(|(_, value)| decode_on(&network.segment, value));
-            Some((*id, parties.find(is_container)?))
-        });
+        let local = self.local.values().map(|local| &local.party);
+        let local = local.filter(|party| party.segment == network.segment && is_container(party));
+        let local = local.map(|party| (self.me, Party::clone(party)));
+        let remote = self.remote_containers(&network.segment);
         let mut options = local
             .chain(remote)
             .map(|(host, party)| (host, party.guard.and_then(|guard| guard.option)));
@@ -158,6 +161,11 @@ impl PolicyState {
                       all hosts";
         Some(Warning::new(Code::POLICY_DIFFERS, message, remedy).about(&network.name))
     }
+}
+
+/// The host's own endpoints have no identity, and the network's option does not apply to them.
+fn is_container(party: &Party) -> bool {
+    party.identity.is_some()
 }
 
 /// Describes a local endpoint, or returns `None` if it has no policy.

@@ -34,7 +34,7 @@ impl PathProbe {
         // The transport to a host without a common network is not kept up to date.
         let shared = daemon.networks.shared().borrow().clone();
         let mut current = BTreeMap::new();
-        for transport in daemon.networks.status().transports {
+        for transport in daemon.networks.transports() {
             if shared.contains_key(&transport.peer) {
                 current.extend(
                     transport

@@ -3,8 +3,6 @@
 pub(super) mod overlaps;
 pub(super) mod stopped;
 
-use std::collections::BTreeSet;
-
 use weave_common::warnings::Warnings;
 use weave_docker::engine::{Engine, Network};
 use weave_docker::mirror::Mirror;
@@ -36,10 +34,4 @@ impl Dependencies {
 /// Returns whether `network` uses a legacy driver of ours, or the managed plugin named `plugin`.
 pub(crate) fn is_own(network: &Network, plugin: Option<&str>) -> bool {
     LEGACY_DRIVERS.contains(&network.driver.as_str()) || plugin == Some(&network.driver)
-}
-
-/// Formats names as command-line arguments: sorted, without duplicates, separated by spaces.
-pub(in crate::reconcile) fn arguments<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
-    let names: BTreeSet<&str> = names.into_iter().map(String::as_str).collect();
-    Vec::from_iter(names).join(" ")
 }

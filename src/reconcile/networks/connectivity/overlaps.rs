@@ -26,6 +26,7 @@ pub(in crate::reconcile::networks) async fn watch(
 ) {
     let mut networks = deps.docker.networks.clone();
     let mut containers = deps.docker.containers.clone();
+    let source = deps.warnings.source("");
     let mut suspects = Suspects {
         may_have_stopped: true,
         ..Suspects::default()
@@ -40,9 +41,7 @@ pub(in crate::reconcile::networks) async fn watch(
         let listed = networks.borrow_and_update().clone().unwrap_or_default();
 
         match suspects.check(&deps, &listed).await {
-            Ok(problems) => deps
-                .warnings
-                .note("overlapping networks", warning(&problems)),
+            Ok(problems) => source.replace(problems),
             Err(error) => {
                 tracing::debug!(%error, "failed to look for containers on overlapping networks");
                 continue;
@@ -78,7 +77,7 @@ impl Suspects {
         &mut self,
         deps: &Dependencies,
         networks: &[Network],
-    ) -> Result<Vec<String>, EngineError> {
+    ) -> Result<Vec<Warning>, EngineError> {
         let plugin = deps.plugin.as_deref();
         if describe_overlap(&Vec::from_iter(networks), plugin).is_none() {
             *self = Self::default();
@@ -106,7 +105,7 @@ impl Suspects {
                 && let Some(overlap) = overlap_of(&container.network_settings)
             {
                 let name = container.name.trim_start_matches('/');
-                problems.push(format!("container {name} cannot use both {overlap}"));
+                problems.push(warning(name, &overlap));
             } else {
                 self.containers.remove(&id);
             }
@@ -154,13 +153,11 @@ fn describe_overlap(networks: &[&Network], plugin: Option<&str>) -> Option<Strin
     None
 }
 
-fn warning(problems: &[String]) -> Option<Warning> {
-    if problems.is_empty() {
-        return None;
-    }
-
-    let message = format!("networks have overlapping subnets: {}", problems.join("; "));
+fn warning(container: &str, overlap: &str) -> Warning {
+    let message = format!(
+        "networks have overlapping subnets: container {container} cannot use both {overlap}"
+    );
     let remedy = "recreate one of the networks with another subnet on all hosts, or stop the \
                   container and run `docker network disconnect NETWORK CONTAINER`";
-    Some(Warning::new(Code::NETWORK_OVERLAP, message, remedy))
+    Warning::new(Code::NETWORK_OVERLAP, message, remedy).about(container)
 }

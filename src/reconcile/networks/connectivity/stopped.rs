@@ -12,13 +12,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_common::store::{Discard, Document, Store};
 use weave_common::text::shell_quote;
-use weave_common::warnings::{Code, Warning};
+use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_docker::engine::{Container, EngineError, Network, found};
 use weave_ipam::pools::DEFAULT_NETWORK;
 use weave_labels::endpoint_config;
 use weave_plugin::default_network::{self, LEGACY_DRIVER};
 
-use super::{Dependencies, arguments, is_own};
+use super::{Dependencies, is_own};
 
 /// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.
 const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers").holding(
@@ -48,6 +48,7 @@ struct Repairer {
     deps: Dependencies,
     may_create: watch::Receiver<bool>,
     drivers: Drivers,
+    source: WarningSource,
 }
 
 /// Repairs stopped containers whenever one of our networks is created or removed, until shutdown.
@@ -64,6 +65,7 @@ pub(in crate::reconcile::networks) async fn run(
     let mut networks = deps.docker.networks.clone();
     let mut removals = deps.docker.network_removals.clone();
     let mut repairer = Repairer {
+        source: deps.warnings.source(""),
         deps,
         may_create,
         drivers: DOCUMENT.load(&store),
@@ -159,9 +161,7 @@ impl Repairer {
             }
         }
 
-        self.deps
-            .warnings
-            .note("removed networks", warning(&problems));
+        self.source.replace(problems.iter().map(warning));
         Ok(is_settled && problems.is_empty())
     }
 
@@ -272,20 +272,11 @@ fn manual_repair(reference: &Dangling<'_>, driver: &str, networks: &[Network]) -
     format!("run `docker network connect {name} {container}` with any former --alias and --ip")
 }
 
-fn warning(problems: &[(String, String)]) -> Option<Warning> {
-    if problems.is_empty() {
-        return None;
-    }
-
-    let names = arguments(problems.iter().map(|(name, _)| name));
-    let details: BTreeSet<_> = problems.iter().map(|(_, text)| text.as_str()).collect();
+fn warning((container, remedy): &(String, String)) -> Warning {
     let message =
-        format!("stopped containers cannot start because their network was removed: {names}");
-    let remedy = format!(
-        "{}; or recreate or remove the containers",
-        Vec::from_iter(details).join("; ")
-    );
-    Some(Warning::new(Code::NETWORK_REMOVED, message, remedy))
+        format!("stopped container {container} cannot start because its network was removed");
+    let remedy = format!("{remedy}; or recreate or remove the container");
+    Warning::new(Code::NETWORK_REMOVED, message, remedy).about(container)
 }
 
 #[cfg(test)]
