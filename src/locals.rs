@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use weave_attach::{AttachedEndpoints, Attachments};
 use weave_common::labels::ContainerLabels;
@@ -22,6 +23,9 @@ use weave_network::{EndpointPort, EndpointPorts, Networks};
 /// Delay before an image is inspected again. No event announces that Docker is responding again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Interval for looking up the images whose labels are unknown. They may have been loaded again.
+const UNKNOWN_IMAGE_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The running containers, or `None` until Docker has listed them.
 pub(crate) type Locals = Option<Arc<ById>>;
 
@@ -32,7 +36,7 @@ pub(crate) type ById = BTreeMap<String, Arc<Local>>;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Local {
     pub container: Arc<Container>,
-    /// Its state, which is `Stopping` from its stop signal on.
+    /// Its state, which is `Stopping` from its withdrawal by swarm or its stop signal on.
     pub state: TaskState,
     /// Its labels, as resolved against its image. `None` while Docker does not describe that.
     pub labels: Option<ContainerLabels>,
@@ -66,18 +70,12 @@ pub(crate) async fn join(
         return;
     }
 
-    let mut labels = Labels {
-        workloads,
-        by_container: BTreeMap::new(),
-        pending: BTreeSet::new(),
-        lookups: JoinSet::new(),
-    };
-    let mut is_changed = true;
+    let mut labels = Labels::new(workloads);
     loop {
         // Copied one by one, so that no sender waits for another channel.
         let running = containers.borrow_and_update().clone();
         let attached_now = attached.borrow_and_update().clone();
-        labels.update(&running, is_changed);
+        labels.update(&running, Instant::now());
 
         let previous = output.borrow().clone();
         let current = derive(&previous, &running, &labels, &attached_now, &ports.borrow());
@@ -85,16 +83,14 @@ pub(crate) async fn join(
             output.send_replace(current);
         }
 
-        is_changed = tokio::select! {
-            Ok(()) = containers.changed() => true,
-            Ok(()) = attached.changed() => true,
-            Some(Ok((id, found))) = labels.lookups.join_next() => {
-                labels.pending.remove(&id);
-                labels.by_container.extend(found.map(|found| (id, found)));
-                false
-            }
+        let retry_at = labels.retry_at;
+        tokio::select! {
+            Ok(()) = containers.changed() => {}
+            Ok(()) = attached.changed() => {}
+            Some(()) = labels.finish_lookups() => {}
+            () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
             else => return,
-        };
+        }
     }
 }
 
@@ -105,18 +101,30 @@ struct Labels {
     /// The IDs of the containers that have one of the `lookups`.
     pending: BTreeSet<String>,
     lookups: JoinSet<(String, Option<ContainerLabels>)>,
+    /// When the unknown images are looked up again, if there are any.
+    retry_at: Option<Instant>,
 }
 
 impl Labels {
-    /// Resolves the missing labels, in the background if that needs I/O. With `is_changed`, also
-    /// looks for the removed images, which may have been loaded again.
-    fn update(&mut self, running: &Containers, is_changed: bool) {
+    fn new(workloads: Workloads) -> Self {
+        Self {
+            workloads,
+            by_container: BTreeMap::new(),
+            pending: BTreeSet::new(),
+            lookups: JoinSet::new(),
+            retry_at: None,
+        }
+    }
+
+    /// Resolves the missing labels, in the background if that needs I/O.
+    fn update(&mut self, running: &Containers, now: Instant) {
         self.by_container.retain(|id, _| running.get(id).is_some());
+        let is_retry = self.retry_at.take_if(|at| *at <= now).is_some();
 
         for container in running.running() {
             let id = &container.id;
             let known = self.by_container.get(id);
-            let is_due = known.is_none_or(|labels| is_changed && !labels.is_image_known());
+            let is_due = known.is_none_or(|labels| is_retry && !labels.is_image_known());
             if !is_due || self.pending.contains(id) {
                 continue;
             }
@@ -129,6 +137,27 @@ impl Labels {
                 self.lookups.spawn(lookup);
             }
         }
+
+        if !self
+            .by_container
+            .values()
+            .all(ContainerLabels::is_image_known)
+        {
+            self.retry_at.get_or_insert(now + UNKNOWN_IMAGE_INTERVAL);
+        }
+    }
+
+    /// Waits for a lookup, and records all that have finished. Returns `None` if there is none.
+    async fn finish_lookups(&mut self) -> Option<()> {
+        let mut finished = Some(self.lookups.join_next().await?);
+        while let Some(result) = finished {
+            if let Ok((id, found)) = result {
+                self.pending.remove(&id);
+                self.by_container.extend(found.map(|found| (id, found)));
+            }
+            finished = self.lookups.try_join_next();
+        }
+        Some(())
     }
 }
 
@@ -191,4 +220,31 @@ fn derive(
         locals.insert(id.clone(), local);
     }
     Some(Arc::new(locals))
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_docker::testing::FakeEngine;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unknown_image_is_looked_up_on_a_timer_and_not_for_every_change() {
+        let fake = FakeEngine::start(Some("1.51"), [("/info", "{}")]);
+        let dir = tempfile::tempdir().unwrap();
+        let engine = fake.engine().with_timeout(Duration::MAX);
+        let mut labels = Labels::new(Workloads::of_empty_host(engine, dir.path()));
+        let list = r#"[{"Id":"c1","ImageID":"i1","Labels":{"works.weave.allow":"web"}}]"#;
+        let running = Containers::of_list(list);
+
+        let start = Instant::now();
+        let retry = start + UNKNOWN_IMAGE_INTERVAL;
+        for (now, expected) in [(start, 1), (start, 1), (start, 1), (retry, 2), (retry, 2)] {
+            labels.update(&running, now);
+            labels.finish_lookups().await;
+            let requests = fake.requests();
+            let lookups = requests.iter().filter(|path| path.contains("/images/"));
+            assert_eq!(lookups.count(), expected);
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! The handles to all subsystems, for the modules that work with all of them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -21,6 +22,7 @@ use weave_labels::container_files::ContainerFiles;
 use weave_labels::workloads::Workloads;
 use weave_mesh::Mesh;
 use weave_network::Networks;
+use weave_plugin::default_network::NameInSwarm;
 use weave_plugin::scope::ScopeSelector;
 use weave_plugin::sockets::Sockets;
 use weave_policy::Enforcer;
@@ -52,6 +54,8 @@ pub(crate) struct Subsystems {
     pub(crate) scope: ScopeSelector,
     /// Whether the default network should exist.
     pub(crate) wants_network: watch::Receiver<bool>,
+    /// Whether the swarm has a network with the name of the default network.
+    pub(crate) default_name: watch::Sender<NameInSwarm>,
     pub(crate) mesh: Mesh,
     pub(crate) datapath: Arc<HostDatapath>,
     pub(crate) path_mtus: Arc<Mutex<PathMtus>>,
@@ -73,4 +77,14 @@ pub(crate) struct Subsystems {
     pub(crate) interceptor: Option<Interceptor>,
     pub(crate) attachments: Attachments,
     pub(crate) proxy: Proxy,
+}
+
+impl Subsystems {
+    /// See [`Dns::replaced`]. Without weaveDNS, no container loses a name.
+    pub(crate) fn replaced_containers(&self) -> watch::Receiver<BTreeSet<String>> {
+        match &self.dns {
+            Some(dns) => dns.replaced(),
+            None => watch::Sender::default().subscribe(),
+        }
+    }
 }

@@ -10,7 +10,9 @@ use weave_docker::engine::{Engine, EngineError};
 
 use super::client::Client;
 use super::lifecycle::docker_host::DockerHost;
+use super::lifecycle::install;
 use super::lifecycle::refusals::has_our_driver;
+use super::process::offered_command;
 use crate::status::render::Section;
 
 /// Replaces each container name that looks like an ID prefix with that container's ID.
@@ -36,28 +38,32 @@ pub(super) async fn replace_names_with_ids(
 /// Prints which running containers are on our networks while the daemon is down, and the remedy.
 ///
 /// This only adds to the command's output, so it prints nothing if Docker does not respond.
-pub(super) async fn warn_of_affected(engine: &Engine, paths: &Paths) {
+/// `removed` is the name of the plugin, if the command has just removed it.
+pub(super) async fn warn_of_affected(engine: &Engine, paths: &Paths, removed: Option<&str>) {
     // Connecting to the socket of a stopped Engine would make systemd start it.
     if engine.started().is_none() {
         return;
     }
 
-    let names = on_our_networks(engine).await.unwrap_or_default();
+    let installed = install::find(engine, paths).await.ok().flatten();
+    let plugin = removed.or(installed.as_ref().map(|plugin| plugin.name.as_str()));
+    let names = on_our_networks(engine, plugin).await.unwrap_or_default();
     if names.is_empty() {
         return;
     }
     let names = Vec::from_iter(names).join(" ");
+    let start = offered_command::start_command(paths);
 
     // The namespace holds the bridges, which keep forwarding without the daemon.
     if paths.run().join("netns").join(NAMESPACE).exists() {
         eprintln!(
             "weave: these containers have no encrypted traffic and no weaveDNS until you run \
-             `weave launch`: {names}"
+             `{start}`: {names}"
         );
     } else {
         eprintln!(
             "weave: containers are cut off because their network interfaces were deleted; to \
-             reconnect them, run `weave launch` and then `docker restart {names}`"
+             reconnect them, run `{start}` and then `docker restart {names}`"
         );
     }
 }
@@ -77,11 +83,14 @@ pub(super) async fn attached(client: &Client) -> BTreeSet<String> {
         .collect()
 }
 
-async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineError> {
+async fn on_our_networks(
+    engine: &Engine,
+    plugin: Option<&str>,
+) -> Result<BTreeSet<String>, EngineError> {
     let networks = engine.all_networks().await?;
     let ours: BTreeSet<_> = networks
         .iter()
-        .filter(|network| has_our_driver(network))
+        .filter(|network| has_our_driver(network, plugin))
         .map(|network| &network.id)
         .collect();
 

@@ -90,7 +90,7 @@ WEAVEKEY-1-... It works wherever the password does.";
 
 const FLOWS_HELP: &str = "\
 The flows of containers that have a policy are always counted. Those of other containers are \
-counted only while this command runs, which takes three seconds without --watch.
+counted only while this command runs, which takes a second without --watch.
 
 The verdict is that of the current policy, even if the flow has been idle since it changed.";
 

@@ -225,7 +225,8 @@ impl Executor {
             },
             PolicyCommand::Locate(service) => Ok(json!(self.daemon.policy.locate(&service).await)),
             PolicyCommand::Identify(service) => {
-                match self.daemon.workloads.of_service(&service).await {
+                let cached = self.daemon.docker.containers.borrow().clone();
+                match self.daemon.workloads.of_service(&service, &cached).await {
                     Ok(members) => Ok(json!(members)),
                     Err(error) => Err(ControlError::Refused(error.to_string())),
                 }
@@ -416,8 +417,8 @@ impl Executor {
 
     /// Resolves a name in weaveDNS, or else as that of a service on an exposed swarm network.
     ///
-    /// Docker resolves a service only inside containers, and its virtual IP works only there. The
-    /// host therefore gets the addresses of the tasks.
+    /// weaveDNS lacks a service whose tasks are not healthy yet, or run only on hosts that register
+    /// no names for them. The host then gets the addresses of the tasks.
     async fn look_up(&self, name: &DnsName) -> Result<Vec<IpAddr>, ControlError> {
         let mut addresses = super::lookup::resolve(&self.daemon, self.dns()?, name);
 
@@ -442,11 +443,7 @@ impl Executor {
     }
 
     fn toggle(&self, component: Component, on: Option<bool>) -> Result<bool, ControlError> {
-        let is_on = self.toggles.switch(component, on)?;
-
-        // Saving has replaced the document if it was unreadable.
-        self.daemon.warnings.clear("components");
-        Ok(is_on)
+        self.toggles.switch(component, on)
     }
 
     fn dns(&self) -> Result<&Dns, ControlError> {
@@ -477,9 +474,7 @@ impl Executor {
             Ok(output)
         };
 
-        let output = run_blocking(write).map_err(|error| ControlError::Store(error.to_string()))?;
-        self.daemon.warnings.clear("targets");
-        Ok(output)
+        run_blocking(write).map_err(|error| ControlError::Store(error.to_string()))
     }
 }
 

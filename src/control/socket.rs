@@ -21,11 +21,10 @@ use super::{COMMAND_TIMEOUT, Command, Control, ControlError};
 use crate::status::http;
 use crate::status::serve::{self, HttpResponse, Routes};
 
-const SUBJECT: &str = "control socket";
-
 /// Serves the control socket until the future is dropped. If binding fails, sets a warning and
 /// retries.
 pub(crate) async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: Warnings) {
+    let source = warnings.source("control socket");
     // Dropping `_file` removes the socket file.
     let (listener, _file) = loop {
         match bind(&path) {
@@ -35,12 +34,12 @@ pub(crate) async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: W
                 let message = format!("failed to listen on the control socket {path}: {error}");
                 let remedy = "stop any other Weave Net daemon; the `weave` command cannot reach \
                               this one until then";
-                warnings.set(SUBJECT, Warning::new(Code::CONTROL_SOCKET, message, remedy));
+                source.set(Warning::new(Code::CONTROL_SOCKET, message, remedy));
                 tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
             }
         }
     };
-    warnings.clear(SUBJECT);
+    source.clear();
 
     serve::serve(listener, routes(control), None).await
 }

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_common::warnings::Warnings;
+use weave_common::warnings::{WarningSource, Warnings};
 use weave_config::{LegacySocket, LoadedSettings, Scope, Settings};
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
@@ -42,6 +42,8 @@ pub(super) struct DaemonContext {
     pub(super) engine: Engine,
     pub(super) docker: Mirror,
     pub(super) warnings: Warnings,
+    /// The warning about the filter for VXLAN senders, which is installed before its task starts.
+    pub(super) failed_filter: WarningSource,
     pub(super) scope: ScopeSelector,
     /// The drivers, once they are built.
     pub(super) drivers: watch::Sender<Option<Drivers>>,
@@ -86,6 +88,7 @@ impl DaemonContext {
             runtime_store,
             engine,
             docker,
+            failed_filter: warnings.source("vxlan filter"),
             warnings,
             scope,
             drivers: watch::Sender::new(None),

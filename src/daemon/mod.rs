@@ -45,6 +45,7 @@ use weave_network::{EncryptionSettings, Networks, Stores};
 use weave_plugin::calls::Drivers;
 use weave_plugin::failed_starts::{self, FailedStarts};
 use weave_plugin::fixed_owners::FixedOwners;
+use weave_plugin::name_owners::NameOwners;
 use weave_policy::Enforcer;
 use weave_proxy::{Proxy, bind_mounts};
 use weave_resolver::Resolver;
@@ -57,7 +58,7 @@ use self::context::DaemonContext;
 use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
 use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
-use crate::status::{Collector, http};
+use crate::status::{Collector, UnlaunchedPlugin, http};
 use crate::subsystems::Subsystems;
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
@@ -120,7 +121,7 @@ pub(crate) async fn run(
 
     // The control socket comes last, so that nothing misses a reload.
     let (daemon, transport) = build(&context, certificates, &mut tasks).await;
-    start_forwarding(&daemon, transport, &mut tasks);
+    start_forwarding(&context, &daemon, transport, &mut tasks);
     let service_reporter = reconcile::start(&daemon, &mut tasks);
     serve_status(&context, &daemon, process, &mut tasks);
     tasks.spawn(async {
@@ -192,6 +193,10 @@ async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
 
     daemon.mesh.stop().await;
     tasks.shutdown().await;
+
+    if let Err(error) = daemon.datapath.close_taps().await {
+        debug!(%error, "failed to close the taps");
+    }
 }
 
 /// Constructs the subsystems, starting from the datapath. Docker's requests are served as soon as
@@ -259,12 +264,17 @@ async fn build(
     // Release the requests that Docker has made so far. They need nothing that follows.
     context.drivers.send_replace(Some(Drivers {
         networks: networks.clone(),
+        datapath: HostDatapath::clone(&datapath),
         ipam: ipam.clone(),
         engine: context.engine.clone(),
         policy: policy.clone(),
         gateways: gateways.clone(),
         workloads: workloads.clone(),
         interceptor: interceptor.clone(),
+        name_owners: dns.clone().map(|dns| NameOwners {
+            dns,
+            mesh: mesh.clone(),
+        }),
         fixed_owners,
         swarm_tasks: Arc::new(services.clone()),
         failed_waits: Arc::default(),
@@ -305,6 +315,7 @@ async fn build(
         sockets: Arc::clone(&context.sockets),
         scope: context.scope.clone(),
         wants_network: context.toggles.network(),
+        default_name: watch::Sender::default(),
         mesh,
         networks,
         policy,
@@ -344,7 +355,7 @@ async fn prepare_transport(
         &mut encryption,
         &rules,
         stores.last_addresses(),
-        &context.warnings,
+        &context.failed_filter,
     )
     .await;
 
@@ -367,6 +378,7 @@ fn encryption_settings(settings: &weave_config::Settings, has_key: bool) -> Encr
 
 /// Spawns the tasks that select transports, track multicast listeners and discover path MTUs.
 fn start_forwarding(
+    context: &DaemonContext,
     daemon: &Subsystems,
     transport: weave_transport::Config,
     tasks: &mut JoinSet<()>,
@@ -396,6 +408,7 @@ fn start_forwarding(
         daemon.networks.clone(),
         Arc::clone(&daemon.datapath),
         daemon.warnings.clone(),
+        context.failed_filter.clone(),
     ));
     tasks.spawn(weave_multicast::run(
         Arc::clone(&daemon.datapath),
@@ -550,8 +563,9 @@ fn serve_status(
     let status = Arc::new(Collector {
         daemon: Arc::clone(daemon),
         caches: Default::default(),
+        unlaunched: UnlaunchedPlugin::detect(daemon, tasks),
     });
-    tasks.spawn(Arc::clone(&status).share_warnings());
+    tasks.spawn(Arc::clone(&status).share_warnings(context.store.clone()));
 
     let is_supervised = context.plugin.is_some();
     let executor = Executor {
@@ -595,7 +609,7 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
             let remedy = "use a kernel with network namespaces and packet sockets, and if Docker \
                           runs in a container, make that container privileged";
             let warning = Warning::new(Code::DATAPATH_FAILED, message, remedy).outage();
-            context.warnings.set("datapath", warning);
+            context.warnings.add_permanent(warning.about("datapath"));
             HostDatapath::unavailable(error)
         }
     }

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use weave_attach::AttachmentReport;
 use weave_common::nicknames::Nicknames;
+use weave_common::store::Store;
 use weave_common::task::{blocking, run_blocking};
 use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId, SegmentId};
-use weave_common::warnings::{Code, Warning};
+use weave_common::warnings::{Code, Warning, summarise};
 use weave_config::Scope;
 use weave_datapath::{DatapathError, HostDatapath};
 use weave_dns::{DnsStatus, ListenError};
@@ -17,18 +18,22 @@ use weave_health::warnings::WarningPublisher;
 use weave_health::{HealthStatus, LostHost};
 use weave_ipam::IpamStatus;
 use weave_linux::link::LinkTraffic;
-use weave_linux::{listeners, memory, tap};
+use weave_linux::{listeners, memory};
 use weave_mesh::{Kind, MeshStatus, Records};
 use weave_network::{
     EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
 };
+use weave_plugin::default_network::NameInSwarm;
 use weave_policy::{Flow, NetworkView, PolicyStatus};
 use weave_services::{ServiceStatus, ServicesStatus};
 use weave_tunnel::TunnelStatus;
 
 use super::cache::StatusCache;
+use super::outage_log::OutageLog;
+use super::plugin_commands::{self, UnlaunchedPlugin};
 use super::render::Section;
 use super::report::{MissingFeature, Namesake, NetworkReport, Report, ScopeReport, SegmentReport};
+use super::service_faults::misled_clients;
 use super::source::ReportSource;
 use super::{all_warnings, egress, own_warnings, transports, vip_conflicts};
 use crate::subsystems::Subsystems;
@@ -49,6 +54,7 @@ type NetworkNames = BTreeMap<NetworkId, String>;
 pub(crate) struct Collector {
     pub(crate) daemon: Arc<Subsystems>,
     pub(crate) caches: StatusCaches,
+    pub(crate) unlaunched: Option<UnlaunchedPlugin>,
 }
 
 /// Status caches for the subsystems that query the kernel and can therefore be slow.
@@ -134,8 +140,10 @@ impl ReportSource for Collector {
 }
 
 impl Collector {
-    /// Keeps the other hosts informed of this host's warnings, until shutdown.
-    pub(crate) async fn share_warnings(self: Arc<Self>) {
+    /// Keeps the other hosts informed of this host's warnings, and logs the outages of all hosts,
+    /// until shutdown.
+    pub(crate) async fn share_warnings(self: Arc<Self>, store: Store) {
+        let mut log = OutageLog::resume(&store);
         let mut publisher = WarningPublisher::default();
         let mut interval = MIN_SHARING_INTERVAL;
         let mut features = Vec::new();
@@ -148,7 +156,10 @@ impl Collector {
                 features_due = Instant::now() + FEATURES_INTERVAL;
             }
 
-            let report = self.collect(Wanted::OwnWarnings).await;
+            let mut report = self.collect(Wanted::OwnWarnings).await;
+            let revision = self.daemon.health.revision();
+            log.check(&mut report, revision, |report| self.add_health(report));
+
             let hosts = u32::try_from(report.current_peers().count()).unwrap_or(u32::MAX);
             interval = MIN_SHARING_INTERVAL.max(SHARING_INTERVAL_PER_HOST * hosts);
 
@@ -212,8 +223,14 @@ impl Collector {
         }
         self.disambiguate_hosts(&mut endpoints, &nicknames);
 
-        warnings.extend(self.tap_warning());
         warnings.extend(self.daemon.catalog.warnings(&nicknames));
+        if let Some(dns) = &self.daemon.dns {
+            warnings.extend(dns.lost_names(&nicknames));
+            let resolved = dns.shared_lookups();
+            if !resolved.is_empty() {
+                warnings.extend(misled_clients(&self.daemon.health.status(), &resolved));
+            }
+        }
 
         let loaded = self.daemon.loaded.borrow().clone();
         let mut report = Report {
@@ -243,23 +260,33 @@ impl Collector {
             ports: Vec::new(),
             catalog: self.daemon.catalog.status(wanted.has(Section::Catalog)),
             health: HealthStatus::default(),
+            unlaunched_plugin: self.unlaunched.as_ref().map(UnlaunchedPlugin::reference),
+            swarm_has_default_network: *self.daemon.default_name.borrow() == NameInSwarm::Taken,
         };
         report
             .own_warnings
             .extend(own_warnings::of_sections(&report));
         report.own_warnings.extend(self.dns_warning(&report));
+        report.own_warnings = summarise(report.own_warnings);
+        plugin_commands::reword(&mut report);
 
         if wanted.has_any(&[Section::Ports, Section::Health]) {
             report.ports = self.daemon.gateways.status();
         }
         if wanted.has_any(&[Section::Health, Section::Hosts, Section::Peers]) {
-            report.health = self.health_status(&report);
-            report.warnings = all_warnings::list(&report);
+            self.add_health(&mut report);
         }
         if wanted.has(Section::Flows) {
             report.flows = self.flows(&report).await;
         }
         report
+    }
+
+    /// Adds the services and the problems of all hosts.
+    fn add_health(&self, report: &mut Report) {
+        report.health = self.health_status(report);
+        report.warnings = all_warnings::list(report);
+        plugin_commands::reword(report);
     }
 
     fn health_status(&self, report: &Report) -> HealthStatus {
@@ -321,7 +348,7 @@ impl Collector {
             transport.nickname = nicknames.get(transport.peer);
         }
 
-        let query = self.query_datapath(transports.clone(), nicknames);
+        let query = self.query_datapath(wanted, transports.clone(), nicknames);
         let cache = &self.caches.datapath;
         let (status, warning) = cache.get_or_stale(wanted.needs_datapath(), query).await;
 
@@ -335,6 +362,7 @@ impl Collector {
 
     async fn query_datapath(
         &self,
+        wanted: Wanted<'_>,
         mut transports: Vec<TransportStatus>,
         nicknames: &Nicknames,
     ) -> DatapathStatus {
@@ -347,15 +375,21 @@ impl Collector {
         )
         .await;
 
-        DatapathStatus {
-            tunnel,
-            transports,
-            vxlan: self
+        // Reading these counters lists the ports of all containers.
+        let mut vxlan = BTreeMap::new();
+        if wanted.has(Section::Networks) {
+            vxlan = self
                 .daemon
                 .datapath
                 .vxlan_traffic()
                 .await
-                .unwrap_or_default(),
+                .unwrap_or_default();
+        }
+
+        DatapathStatus {
+            tunnel,
+            transports,
+            vxlan,
             missing_features: missing_features(&self.daemon.datapath).await,
         }
     }
@@ -370,10 +404,10 @@ impl Collector {
         let mut status = status.unwrap_or_default();
         status.warnings.extend(warning);
         if wanted.has(Section::Policy) {
-            let (restricted, warning) = egress::status(&self.daemon);
+            let (restricted, warnings) = egress::status(&self.daemon);
             status.egress = restricted;
             status.outbound_denials = self.daemon.egress.denials();
-            status.warnings.extend(warning);
+            status.warnings.extend(warnings);
         }
         status
     }
@@ -435,24 +469,6 @@ impl Collector {
                 endpoint.host = nicknames.unique(peer);
             }
         }
-    }
-
-    /// Warns if all traffic must be encrypted but none can be. The datapath would notice only when
-    /// the first container needs the tunnel.
-    fn tap_warning(&self) -> Option<Warning> {
-        if !*self.daemon.mesh.has_key().borrow() {
-            return None;
-        }
-        let error = tap::check_support().err()?;
-
-        let message = format!("the datapath is unavailable: {error}");
-        let remedy = "encrypted traffic needs this device; if Docker runs in a container or a \
-                      restricted service, give it access";
-        Some(
-            Warning::new(Code::DATAPATH_FAILED, message, remedy)
-                .about("tun")
-                .outage(),
-        )
     }
 
     /// Returns the ID of the container behind each local endpoint.

@@ -12,8 +12,8 @@ use crate::subsystems::Subsystems;
 
 const PRIVILEGED: &str = "it has NET_ADMIN or SYS_ADMIN";
 
-/// Returns the restricted containers, and a warning about the gaps that make their labels pointless.
-pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>) {
+/// Returns the restricted containers, and warnings about the gaps that make their labels pointless.
+pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Vec<Warning>) {
     let restricted: BTreeMap<_, _> = daemon
         .gateways
         .restricted()
@@ -21,7 +21,7 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
         .map(|e| (e.id.clone(), e))
         .collect();
     if restricted.is_empty() {
-        return (Vec::new(), None);
+        return (Vec::new(), Vec::new());
     }
 
     let exposed = exposed_segments(daemon);
@@ -37,8 +37,7 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
 
     let containers = daemon.docker.containers.borrow().clone();
     let mut all = Vec::new();
-    let mut problems = Vec::new();
-    let mut remedies = BTreeSet::new();
+    let mut warnings = Vec::new();
     for container in containers.running() {
         let own: Vec<_> = container
             .endpoints()
@@ -58,18 +57,18 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
                 "its interface with the address {address} is not filtered"
             ));
         }
+        let mut remedies = Vec::new();
         if !gaps.is_empty() {
-            remedies.insert("disconnect it from all but internal Weave Net networks");
+            remedies.push("disconnect it from all but internal Weave Net networks");
         }
         if first.restriction.is_privileged {
             gaps.push(PRIVILEGED.to_owned());
-            remedies.insert("recreate it without --privileged and those capabilities");
+            remedies.push("recreate it without --privileged and those capabilities");
         }
         for gap in &gaps {
             let name = &container.name;
-            problems.push(format!(
-                "the label {EGRESS} does not confine container {name}: {gap}"
-            ));
+            let message = format!("the label {EGRESS} does not confine container {name}: {gap}");
+            warnings.push(Warning::new(Code::POLICY_GAP, message, remedies.join("; ")).about(name));
         }
 
         // The user has accepted this gap.
@@ -87,11 +86,7 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
             gaps,
         });
     }
-
-    let remedy = Vec::from_iter(remedies).join("; ");
-    let warning = (!problems.is_empty())
-        .then(|| Warning::new(Code::POLICY_GAP, problems.join("; "), remedy).about("egress"));
-    (all, warning)
+    (all, warnings)
 }
 
 /// Describes the networks that a container has joined while it was running, and that lead out.

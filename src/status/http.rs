@@ -25,8 +25,6 @@ use super::serve::{self, HttpResponse, Routes};
 use super::{Report, ReportSource, metrics};
 use crate::guides;
 
-const SUBJECT: &str = "status address";
-
 /// Timeout for building the response to a request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,18 +41,19 @@ pub(crate) async fn serve(
     source: Arc<impl ReportSource>,
     warnings: Warnings,
 ) {
+    let failure = warnings.source("status address");
     let listener = loop {
         match tcp::listen("status", address) {
             Ok(listener) => break listener,
             Err(error) => {
                 let message = format!("the status server failed to listen on {address}: {error}");
                 let remedy = "free the address or set WEAVE_STATUS_ADDR; the daemon keeps retrying";
-                warnings.set(SUBJECT, Warning::new(Code::LISTEN_FAILED, message, remedy));
+                failure.set(Warning::new(Code::LISTEN_FAILED, message, remedy));
                 tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
             }
         }
     };
-    warnings.clear(SUBJECT);
+    failure.clear();
 
     tracing::info!("status server listening on http://{address}/status");
     let throttle = Throttle::new("the status server");

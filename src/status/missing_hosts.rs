@@ -1,11 +1,12 @@
-//! Warns about the hosts that this one cannot reach, with one warning for each cause.
+//! Warns about the hosts that this one cannot reach, with one warning for each host.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use weave_common::nicknames::{Nicknames, short_list};
-use weave_common::warnings::{Code, Warning};
-use weave_health::{HealthStatus, LostHost};
-use weave_mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus};
+use weave_common::warnings::{Code, Warning, summarise};
+use weave_health::{HealthStatus, LostHost, ServiceHealth};
+use weave_mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus, TargetStatus};
 
 use super::render::duration;
 use super::report::Report;
@@ -16,10 +17,16 @@ pub(super) fn warnings(report: &Report, mesh: &MeshStatus, names: &Nicknames) ->
         return vec![warning];
     }
 
+    // The oldest come first, so that another failure does not displace them from the list.
+    let mut lost = Vec::from_iter(&health.lost_hosts);
+    lost.sort_by_key(|host| Reverse(host.unreachable_seconds));
+    let (drained, failed): (Vec<_>, Vec<_>) = lost.into_iter().partition(|host| host.drained);
+
     let mut warnings = Vec::new();
-    warnings.extend(lost_hosts(health, names));
-    warnings.extend(shut_out_hosts(report, names).map(Warning::outage));
-    warnings.extend(drained_hosts(health, names));
+    warnings.extend(failed.iter().map(|host| failed_host(host, health, names)));
+    warnings.extend(shut_out_hosts(mesh, names));
+    warnings.extend(drained.iter().map(|host| drained_host(host, names)));
+    let mut warnings = summarise(warnings);
 
     // A host is not cut off if all others have left or were stopped on purpose.
     let stopped = health.lost_hosts.iter().filter(|host| host.stopped);
@@ -54,11 +61,12 @@ fn replaced_password(mesh: &MeshStatus) -> Option<Warning> {
     Some(Warning::new(Code::HOST_REMOVED, message, remedy).outage())
 }
 
-fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
-    let hosts = Vec::from_iter(health.lost_hosts.iter().filter(|host| !host.drained));
-    let (mut message, remedy) = describe(&hosts, names)?;
+fn failed_host(host: &LostHost, health: &HealthStatus, names: &Nicknames) -> Warning {
+    let name = names.unique(host.peer);
+    let (mut message, remedy) = describe(host, &name);
 
-    let affected = health.services.iter().filter(|s| health.is_affected(s));
+    let ran_there = |service: &&ServiceHealth| service.hosts.iter().any(|h| h.peer == host.peer);
+    let affected = health.services.iter().filter(ran_there);
     let (lost, reduced): (Vec<_>, Vec<_>) = affected.partition(|s| s.ready() == 0);
     for (services, effect) in [
         (lost, "services that are down:"),
@@ -72,63 +80,57 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
 
     let remedy = format!(
         "{remedy}; if it is gone for good, start its services on another host and run `weave \
-         remove HOST`"
+         remove HOST` (in a swarm, after `docker node rm`)"
     );
-    let subject = names.list(hosts.iter().map(|host| host.peer));
-    Some(
-        Warning::new(Code::HOST_UNREACHABLE, message, remedy)
-            .about(subject)
-            .outage(),
-    )
+    Warning::new(Code::HOST_UNREACHABLE, message, remedy)
+        .about(name)
+        .outage()
 }
 
-fn drained_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
-    let hosts = Vec::from_iter(health.lost_hosts.iter().filter(|host| host.drained));
-    let (message, remedy) = describe(&hosts, names)?;
+fn drained_host(host: &LostHost, names: &Nicknames) -> Warning {
+    let name = names.unique(host.peer);
+    let (message, remedy) = describe(host, &name);
     let message = format!("{message}; no service is affected");
     let remedy = format!("{remedy}; if it is gone for good, run `weave remove HOST`");
-    let subject = names.list(hosts.iter().map(|host| host.peer));
-    Some(Warning::new(Code::HOST_STOPPED, message, remedy).about(subject))
+    Warning::new(Code::HOST_STOPPED, message, remedy).about(name)
 }
 
-/// Returns what has happened to the hosts and how to get them back, unless there are none.
-fn describe(lost: &[&LostHost], names: &Nicknames) -> Option<(String, &'static str)> {
-    let seconds = lost.iter().map(|host| host.unreachable_seconds).min()?;
-    let time = duration(Duration::from_secs(seconds));
-    let hosts = names.list(lost.iter().map(|host| host.peer));
-    let message = match lost.len() {
-        1 => format!("host {hosts} has been unreachable for {time}"),
-        _ => format!("hosts {hosts} have been unreachable for at least {time}"),
-    };
-
-    if lost.iter().all(|host| host.stopped) {
-        return Some((
+/// Returns what has happened to a host, and how to get it back.
+fn describe(host: &LostHost, name: &str) -> (String, &'static str) {
+    let time = duration(Duration::from_secs(host.unreachable_seconds));
+    let message = format!("host {name} has been unreachable for {time}");
+    if host.stopped {
+        return (
             format!("{message}, since Weave Net or Docker was stopped there"),
             "start the host and Docker, and run `weave launch` there",
-        ));
+        );
     }
-    Some((
+    (
         message,
         "check that the host is up, and run `weave status` there",
-    ))
+    )
 }
 
 /// Warns about hosts that are shut out. They do not count as lost, because their records are
 /// withheld.
-fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
+fn shut_out_hosts(mesh: &MeshStatus, names: &Nicknames) -> Vec<Warning> {
     // Without a password, these are nodes that have left their swarm on purpose.
-    let mesh = report.mesh.as_ref().filter(|mesh| mesh.password)?;
-    if mesh.shut_out.is_empty() {
-        return None;
+    if !mesh.password {
+        return Vec::new();
     }
 
-    let hosts = names.list(mesh.shut_out.iter().copied());
-    let message = format!(
-        "these hosts are shut out, because their password differs from this one's: {hosts}"
-    );
-    let remedy = "launch the hosts that have the wrong password with the one that `weave password` \
-                  prints on the others, or run `weave remove HOST` if a host is gone for good";
-    Some(Warning::new(Code::HOST_SHUT_OUT, message, remedy).about(hosts))
+    let mut warnings = Vec::new();
+    for peer in &mesh.shut_out {
+        let host = names.unique(*peer);
+        let message =
+            format!("host {host} is shut out, because its password differs from this one's");
+        let remedy = "launch the hosts that have the wrong password with the one that `weave \
+                      password` prints on the others, or run `weave remove HOST` if a host is gone \
+                      for good";
+        let warning = Warning::new(Code::HOST_SHUT_OUT, message, remedy);
+        warnings.push(warning.about(host).outage());
+    }
+    warnings
 }
 
 /// Returns a warning if no connection is established and at least one attempt has failed.
@@ -173,9 +175,26 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         ));
     }
 
+    // Swarm places tasks here as soon as the plugin runs. A node without the plugin closes the port.
+    let mut nodes = mesh
+        .targets
+        .iter()
+        .filter(|one| one.source == TargetStatus::SWARM);
+    if nodes.any(|node| node.addresses.contains(&failed.address)) && !is_port_closed(&failed.reason)
+    {
+        let remedy = "check that the other nodes are up, and that no firewall between them blocks \
+                      Weave Net's ports";
+        return Some(Warning::new(Code::HOST_ISOLATED, message, remedy).outage());
+    }
+
     let remedy = "check this host's network and `weave status hosts`, or run `weave connect \
                   --replace` if all others have left; the daemon keeps retrying";
     Some(Warning::new(Code::HOST_ISOLATED, message, remedy))
+}
+
+/// Returns whether a connection has failed with this `cause` because nothing listens on the port.
+pub(crate) fn is_port_closed(cause: &str) -> bool {
+    cause.contains(&format!("(os error {})", libc::ECONNREFUSED))
 }
 
 #[cfg(test)]
@@ -185,6 +204,22 @@ mod tests {
 
     fn problems(report: &Report) -> Vec<Warning> {
         warnings(report, report.mesh.as_ref().unwrap(), &report.nicknames())
+    }
+
+    #[test]
+    fn a_second_failure_leaves_the_warning_about_the_first_unchanged() {
+        let mut report = examples::report_with_outages();
+        let before = problems(&report);
+
+        report.health.lost_hosts.push(LostHost {
+            peer: report.mesh.as_ref().unwrap().peers[1].id,
+            unreachable_seconds: 30,
+            stopped: false,
+            drained: false,
+        });
+        let after = problems(&report);
+        assert_eq!(after[0], before[0]);
+        assert_eq!(after[1].key(), ("host-unreachable", "node2"));
     }
 
     #[test]
@@ -228,6 +263,34 @@ mod tests {
         let warning = isolation_warning(&mesh).unwrap();
         assert!(warning.message.ends_with("wrong password"), "{warning}");
         assert!(warning.remedy.contains("WEAVE_PASSWORD"), "{warning}");
+    }
+
+    #[test]
+    fn a_node_that_a_firewall_isolates_from_its_swarm_is_an_outage() {
+        let refused = std::io::Error::from_raw_os_error(libc::ECONNREFUSED).to_string();
+        for (source, reason, is_outage) in [
+            (TargetStatus::SWARM, "timed out after 5 s", true),
+            (TargetStatus::SWARM, &refused, false),
+            (TargetStatus::COMMAND, "timed out after 5 s", false),
+        ] {
+            let mut mesh = examples::report().mesh.unwrap();
+            mesh.connections.truncate(1);
+            mesh.connections[0].state = ConnectionState::Retrying;
+            mesh.connections[0].reason = reason.to_owned();
+            mesh.targets = vec![TargetStatus {
+                target: "node".to_owned(),
+                source: source.to_owned(),
+                addresses: vec![mesh.connections[0].address],
+                error: None,
+            }];
+
+            let warning = isolation_warning(&mesh).unwrap();
+            assert_eq!(
+                warning == warning.clone().outage(),
+                is_outage,
+                "{source} {reason}"
+            );
+        }
     }
 
     #[test]

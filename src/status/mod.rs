@@ -10,8 +10,10 @@ mod merged_projects;
 pub(crate) mod mesh_ports;
 mod metrics;
 mod missing_hosts;
+mod outage_log;
 mod outages;
 mod own_warnings;
+mod plugin_commands;
 pub(crate) mod render;
 pub(crate) mod report;
 #[cfg(test)]
@@ -25,6 +27,8 @@ mod transports;
 mod vip_conflicts;
 
 pub(crate) use self::collector::Collector;
+pub(crate) use self::missing_hosts::is_port_closed;
 pub(crate) use self::own_warnings::LAUNCH_RECORD;
+pub(crate) use self::plugin_commands::UnlaunchedPlugin;
 pub(crate) use self::report::{NetworkReport, Report};
 pub(crate) use self::source::ReportSource;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::types::PeerId;
-use weave_common::warnings::{Code, Warning};
+use weave_common::warnings::{Code, Warning, summarise};
 use weave_health::{FaultyPath, HealthStatus};
 use weave_network::PathFault;
 use weave_tunnel::path::probe::BASE_PLPMTU;
@@ -20,13 +20,11 @@ fn find(report: &Report) -> Vec<Warning> {
     let (health, names) = (&report.health, &report.nicknames());
     let paths = |fault| faulty_paths(report, names, fault);
 
-    let warnings = [
-        different_ports(report, names),
-        paths(PathFault::Down),
-        full_networks(health, names),
-        paths(PathFault::Lossy),
-    ];
-    warnings.into_iter().flatten().collect()
+    let mut warnings = Vec::from_iter(different_ports(report, names));
+    warnings.extend(paths(PathFault::Down));
+    warnings.extend(full_networks(health, names));
+    warnings.extend(paths(PathFault::Lossy));
+    summarise(warnings)
 }
 
 /// Returns the outages, followed by the paths that work, but only over TCP or a relay.
@@ -36,7 +34,11 @@ pub(super) fn warnings(report: &Report) -> Vec<Warning> {
     let mut warnings = Vec::from_iter(find(report).into_iter().map(Warning::outage));
     warnings.extend(service_faults::warnings(&report.health, &names));
     for fault in [PathFault::Tcp, PathFault::Relayed] {
-        warnings.extend(faulty_paths(report, &names, fault).map(Warning::symptom));
+        warnings.extend(
+            faulty_paths(report, &names, fault)
+                .into_iter()
+                .map(Warning::symptom),
+        );
     }
     warnings
 }
@@ -61,7 +63,7 @@ fn different_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
     Some(Warning::new(Code::MESH_PORTS_DIFFER, message, remedy))
 }
 
-fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
+fn full_networks(health: &HealthStatus, names: &Nicknames) -> Vec<Warning> {
     let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
     for full in &health.full_networks {
         let key = (&full.network, full.usable_addresses);
@@ -70,24 +72,24 @@ fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
             .or_default()
             .insert(names.unique(full.peer));
     }
-    if hosts.is_empty() {
-        return None;
-    }
 
-    let networks = short_list(hosts.into_iter().map(|((network, size), hosts)| {
-        format!("{network} (all {size} in use; on {})", short_list(hosts))
-    }));
-    let message =
-        format!("containers cannot start, because a network has no free address: {networks}");
-    let remedy = "stop containers that are not needed, or recreate the network with a larger \
-                  --subnet or --ip-range";
-    Some(Warning::new(Code::NETWORK_FULL, message, remedy))
+    let mut warnings = Vec::new();
+    for ((network, size), hosts) in hosts {
+        let message = format!(
+            "containers cannot start, because a network has no free address: {network} (all {size} \
+             in use; on {})",
+            short_list(hosts)
+        );
+        let remedy = "stop containers that are not needed, or recreate the network with a larger \
+                      --subnet or --ip-range";
+        warnings.push(Warning::new(Code::NETWORK_FULL, message, remedy).about(network));
+    }
+    warnings
 }
 
 /// Warns about the paths that have `fault`.
-fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<Warning> {
+fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Vec<Warning> {
     let health = &report.health;
-    let port = report.setting("WEAVE_PORT").unwrap_or("WEAVE_PORT");
     let ports = mesh_ports::all(report);
     let explained = hosts_with_cause(report, fault);
 
@@ -121,22 +123,37 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         let loss = losses.entry(ends).or_default();
         *loss = (*loss_percent).max(*loss);
     }
-    if losses.is_empty() {
-        return None;
+
+    let mut paths = Vec::new();
+    for ([one, other], loss) in losses {
+        let ends = format!("{one} and {other}");
+        paths.push(match loss {
+            Some(percent) => (format!("{ends} (about {percent} %)"), ends),
+            None => (ends.clone(), ends),
+        });
     }
 
-    let subject = short_list(losses.keys().map(|ends| ends.join(" and ")));
-    let paths = short_list(losses.into_iter().map(|([one, other], loss)| match loss {
-        Some(percent) => format!("{one} and {other} (about {percent} %)"),
-        None => format!("{one} and {other}"),
-    }));
+    // One blocked port slows many paths, so those share a warning.
+    let port = report.setting("WEAVE_PORT").unwrap_or("WEAVE_PORT");
+    if matches!(fault, PathFault::Tcp | PathFault::Relayed) && !paths.is_empty() {
+        let paths = short_list(paths.into_iter().map(|(description, _)| description));
+        return vec![path_warning(fault, &paths, port)];
+    }
+
+    let paths = paths.into_iter();
+    Vec::from_iter(
+        paths.map(|(description, ends)| path_warning(fault, &description, port).about(ends)),
+    )
+}
+
+fn path_warning(fault: PathFault, paths: &str, port: &str) -> Warning {
     let open_port =
         format!("allow UDP port {port} in both directions in the firewalls between them");
     let check_size = format!(
         "{open_port}; if it is open, look for a link that drops large packets, with `ping -M do -s \
          {BASE_PLPMTU} HOST`"
     );
-    Some(match fault {
+    match fault {
         PathFault::Down => Warning::new(
             Code::PATH_DOWN,
             format!("no container traffic gets through between {paths}"),
@@ -144,14 +161,12 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
                 "check that both hosts are up and accept UDP port {port} on loopback, and \
                  {check_size}"
             ),
-        )
-        .about(subject),
+        ),
         PathFault::Lossy => Warning::new(
             Code::PATH_LOSSY,
             format!("packets are being lost between {paths}"),
             "look for a saturated or faulty link, with `mtr HOST` and `ip -s link` on both hosts",
-        )
-        .about(subject),
+        ),
         PathFault::Tcp => Warning::new(
             Code::PATH_SLOW,
             format!("UDP is blocked, so traffic takes a slower path over TCP between {paths}"),
@@ -167,7 +182,7 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
             ),
         )
         .about("relayed"),
-    })
+    }
 }
 
 /// Returns the hosts for which another warning names the likely cause of their paths' `fault`.

@@ -73,20 +73,21 @@ pub(super) fn of_unserved_clients(address: SocketAddr) -> Warning {
 
 /// Tells the hosts that have joined after a power cut about the members that they have never seen.
 /// On all other hosts, the outage of the lost hosts replaces this symptom.
-fn missing_members(mesh: &MeshStatus) -> Option<Warning> {
+fn missing_members(mesh: &MeshStatus) -> Vec<Warning> {
     if mesh.missing.is_empty() {
-        return None;
+        return Vec::new();
     }
 
-    let hosts = mesh.nicknames().list(mesh.missing.iter().copied());
-    let message = format!("these hosts have been unreachable since this one booted: {hosts}");
-    let remedy = "start them, or run `weave remove HOST` on a host that misses them";
-    Some(
-        Warning::new(Code::HOST_UNREACHABLE, message, remedy)
-            .about(hosts)
-            .outage()
-            .symptom(),
-    )
+    let names = mesh.nicknames();
+    let mut warnings = Vec::new();
+    for peer in &mesh.missing {
+        let host = names.unique(*peer);
+        let message = format!("host {host} has been unreachable since this one booted");
+        let remedy = "start it, or run `weave remove HOST` on a host that misses it";
+        let warning = Warning::new(Code::HOST_UNREACHABLE, message, remedy);
+        warnings.push(warning.about(host).outage().symptom());
+    }
+    warnings
 }
 
 fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {

@@ -81,6 +81,12 @@ pub(crate) struct Report {
     pub(crate) missing_features: Vec<MissingFeature>,
     /// The plugin sockets that Docker connects to.
     pub(crate) plugin_sockets: Vec<SocketStatus>,
+    /// The plugin's name for `docker plugin` commands, or `None` if `weave launch` has been used or
+    /// the daemon is no plugin.
+    pub(crate) unlaunched_plugin: Option<String>,
+    /// Whether the swarm has a network named `weave`, so that the daemon creates no local one.
+    #[serde(default)]
+    pub(crate) swarm_has_default_network: bool,
 }
 
 /// The network scope and the reason for it.
@@ -395,6 +401,8 @@ pub(crate) mod examples {
                 path: "/run/docker/plugins/weave.sock".into(),
                 error: None,
             }],
+            unlaunched_plugin: None,
+            swarm_has_default_network: false,
         };
         report
             .own_warnings

@@ -1,8 +1,9 @@
 //! Warns about the services that do not run as they should, and about the names that they share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::{Nicknames, short_list};
+use weave_common::types::SegmentId;
 use weave_common::warnings::{Code, Warning};
 use weave_health::{Fault, FaultKind, HealthStatus, ServiceHealth, SwarmFault, SwarmFaultKind};
 
@@ -16,6 +17,8 @@ pub(crate) struct SharedName<'a> {
     pub segment: u32,
     pub name: &'a str,
     pub description: String,
+    /// Whether each of the services also has the name on a network without the others.
+    pub is_avoidable: bool,
 }
 
 /// Returns the warnings about services: outages first, and likely causes before their effects.
@@ -37,12 +40,47 @@ pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning>
         );
     }
 
-    let shared = shared_names(health);
-    if !shared.is_empty() {
-        let shared = short_list(shared.into_iter().map(|one| one.description));
-        let message = format!("one name leads to the services of several projects: {shared}");
-        let remedy = "rename the service or its alias, or give each project its own network";
-        warnings.push(Warning::new(Code::SERVICE_NAME_SHARED, message, remedy));
+    for shared in shared_names(health) {
+        if !shared.is_avoidable {
+            let description = shared.description;
+            let message =
+                format!("one name leads to the services of several projects: {description}");
+            let remedy = "rename the service or its alias, or give each project its own network";
+            let warning = Warning::new(Code::SERVICE_NAME_SHARED, message, remedy);
+            warnings.push(warning.about(shared.name));
+        }
+    }
+    warnings
+}
+
+/// Warns about the avoidable shared names that local containers have `resolved` on the shared network.
+///
+/// Without such a client they are harmless, as on a network that projects join only for a proxy.
+pub(super) fn misled_clients(
+    health: &HealthStatus,
+    resolved: &[(String, SegmentId)],
+) -> Vec<Warning> {
+    let resolved = resolved
+        .iter()
+        .map(|(name, segment)| (name.as_str(), segment.tag()));
+    let resolved = BTreeSet::from_iter(resolved);
+
+    let mut warnings = Vec::new();
+    for shared in shared_names(health) {
+        if shared.is_avoidable && resolved.contains(&(shared.name, shared.segment)) {
+            let message = format!(
+                "a container has recently resolved a name that leads to the services of several \
+                 projects: {}",
+                shared.description
+            );
+            let remedy = format!(
+                "make it use {}.NETWORK with its project's own network, or an alias that only one \
+                 service has",
+                shared.name
+            );
+            warnings
+                .push(Warning::new(Code::SERVICE_NAME_SHARED, message, remedy).about(shared.name));
+        }
     }
     warnings
 }
@@ -66,7 +104,7 @@ pub(crate) fn shared_names(health: &HealthStatus) -> Vec<SharedName<'_>> {
         };
         for network in &service.networks {
             for alias in &network.aliases {
-                let holder = (project, &service.name, &network.name);
+                let holder = (project, service, &network.name);
                 holders
                     .entry((network.segment, alias))
                     .or_default()
@@ -75,18 +113,28 @@ pub(crate) fn shared_names(health: &HealthStatus) -> Vec<SharedName<'_>> {
         }
     }
 
+    let is_shared = |segment, name| {
+        let holders: &Vec<(&str, _, _)> = &holders[&(segment, name)];
+        holders.iter().any(|(project, ..)| *project != holders[0].0)
+    };
+
     let mut shared = Vec::new();
-    for ((segment, name), holders) in holders {
-        let (project, _, network) = holders[0];
-        if holders.iter().any(|(other, ..)| *other != project) {
-            let services = short_list(holders.iter().map(|(_, service, _)| (*service).clone()));
-            let description = format!("{name} on network {network} ({services})");
-            shared.push(SharedName {
-                segment,
-                name,
-                description,
-            });
+    for (&(segment, name), holders) in &holders {
+        if !is_shared(segment, name) {
+            continue;
         }
+
+        let is_avoidable = holders.iter().all(|(_, service, _)| {
+            let mut networks = service.networks.iter();
+            networks.any(|one| one.aliases.contains(name) && !is_shared(one.segment, name))
+        });
+        let services = short_list(holders.iter().map(|(_, service, _)| &service.name));
+        shared.push(SharedName {
+            segment,
+            name,
+            description: format!("{name} on network {} ({services})", holders[0].2),
+            is_avoidable,
+        });
     }
     shared
 }
@@ -261,6 +309,31 @@ mod tests {
         {
             let warnings = warnings_of([database("blog/db", 1), database(other, segment)]);
             assert_eq!(warnings.len(), expected, "{other}");
+        }
+    }
+
+    #[test]
+    fn projects_with_networks_of_their_own_are_reported_only_once_a_client_is_misled() {
+        let api = |project: &str| {
+            let network = |name: &str| ServiceNetwork {
+                segment: SegmentId::of_name(name).tag(),
+                name: name.to_owned(),
+                aliases: ["api".to_owned()].into(),
+            };
+            ServiceHealth {
+                networks: vec![network(project), network("web")],
+                ..examples::service(&format!("{project}/api"), &[1])
+            }
+        };
+        let health = HealthStatus {
+            services: vec![api("blog"), api("shop")],
+            ..HealthStatus::default()
+        };
+        assert_eq!(warnings_of(health.services.clone()), []);
+
+        for (network, expected) in [("shop", 0), ("web", 1)] {
+            let resolved = [("api".to_owned(), SegmentId::of_name(network))];
+            assert_eq!(misled_clients(&health, &resolved).len(), expected);
         }
     }
 }

@@ -20,13 +20,13 @@ pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option
         ..TunnelStatus::default()
     });
 
-    // The tunnel never sees the frames that a full TAP device drops.
+    // The tunnel never sees the frames that a full tap drops.
     match datapath.tap_drops().await {
         Ok(0) => {}
         Ok(count) => {
             status.drops.insert("device_overflow".to_owned(), count);
         }
-        Err(error) => tracing::debug!(%error, "the tunnel's status lacks the TAP devices' drops"),
+        Err(error) => tracing::debug!(%error, "the tunnel's status lacks the taps' drops"),
     }
 
     for peer in &mut status.peers {

@@ -67,25 +67,36 @@ fn every_damaged_file_is_kept_and_reported() {
         .into_iter()
         .find(|capture| capture.ends_with("0c15458a-swarm"));
 
-    let root = tempfile::tempdir().unwrap();
-    let state = root.path().join("var/lib/weave");
-    fs::create_dir_all(&state).unwrap();
-    let mut damaged = Vec::new();
+    let mut names = Vec::new();
     for file in fs::read_dir(capture.unwrap().join("var/lib/weave")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         if name.ends_with(".json") && !exempt.contains(&name.as_str()) {
-            fs::write(state.join(&name), "[{").unwrap();
-            damaged.push(name);
+            names.push(name);
         }
     }
-    assert!(damaged.len() > 10);
+    assert!(names.len() > 10);
+
+    // The status lists at most ten warnings with one code.
+    names.sort();
+    for damaged in names.chunks(10) {
+        assert_kept_and_reported(damaged);
+    }
+}
+
+fn assert_kept_and_reported(damaged: &[String]) {
+    let root = tempfile::tempdir().unwrap();
+    let state = root.path().join("var/lib/weave");
+    fs::create_dir_all(&state).unwrap();
+    for name in damaged {
+        fs::write(state.join(name), "[{").unwrap();
+    }
 
     let daemon = Daemon::start_from(Some(root.path()), &[], &[]);
-    for name in &damaged {
+    for name in damaged {
         daemon.wait_for_output("report --format {{.own_warnings}}", &format!("/{name}"));
     }
     daemon.command(&["dns-add", "203.0.113.1", "-h", "new"]);
-    for name in &damaged {
+    for name in damaged {
         let path = daemon.path(&format!("var/lib/weave/{name}"));
         let places = [path.clone(), path.with_added_extension("damaged")];
         let mut contents = places.iter().flat_map(fs::read_to_string);

@@ -14,8 +14,9 @@ use crate::cli::terminal;
 use crate::control::PolicyCommand;
 use crate::status::render::{self, Section};
 
-/// How long a single listing watches the containers whose flows are not counted all the time.
-const SAMPLE_TIME: Duration = Duration::from_secs(3);
+/// How long a single listing watches the containers whose flows are not counted all the time. They
+/// keep counting for a while, so a second listing shows more.
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

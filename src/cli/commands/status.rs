@@ -61,7 +61,7 @@ impl Status {
         }
 
         if let Err(CommandError::NotRunning { .. }) = result {
-            containers::warn_of_affected(&Engine::new(paths.docker_socket()), paths).await;
+            containers::warn_of_affected(&Engine::new(paths.docker_socket()), paths, None).await;
         }
         result
     }

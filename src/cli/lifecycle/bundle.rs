@@ -97,6 +97,12 @@ pub(super) fn has_manifest(plugin: &Plugin) -> bool {
     normalise(&plugin.config) == normalise(&own)
 }
 
+/// Returns whether the plugin starts like this program, as all of its versions do.
+pub(super) fn has_entrypoint(plugin: &Plugin) -> bool {
+    let own: Value = serde_json::from_str(MANIFEST).unwrap_or_default();
+    normalise(&plugin.config)["entrypoint"] == own["entrypoint"]
+}
+
 /// Removes the differences between a manifest and Docker's copy of it. That has capitalised keys,
 /// and Go's zero value for every omitted field. Also removes the [`IGNORED_FIELDS`].
 fn normalise(value: &Value) -> Value {

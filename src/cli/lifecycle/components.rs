@@ -133,6 +133,10 @@ impl Components<'_> {
 
     async fn network_failure(&self, report: &Report) -> Option<Failure> {
         let (engine, subnet) = self.network?;
+        if report.swarm_has_default_network {
+            return None;
+        }
+
         let mut warnings = report.own_warnings.iter();
         let reported = warnings.find(|warning| warning.is(Code::DEFAULT_NETWORK));
 

@@ -64,7 +64,7 @@ impl DockerHost {
     ) -> Result<Self, CommandError> {
         let docker = Self::at(locate(None, paths, client).await, paths).await?;
 
-        if install::find(&docker.engine, paths).await?.is_some() {
+        if !install::list(&docker.engine, paths).await?.is_empty() {
             return Ok(docker);
         }
 

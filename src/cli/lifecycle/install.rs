@@ -14,7 +14,7 @@ use weave_config::RawSettings;
 use weave_docker::engine::{Engine, EngineError, Plugin};
 
 use super::bundle::{self, Variables};
-use super::saved_settings;
+use super::saved_settings::{self, SavedSettings};
 use crate::VERSION;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
@@ -23,7 +23,7 @@ use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 use crate::daemon::supervisor::CRASH_MESSAGE;
 
-/// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
+/// Name of the plugin and its drivers, unless it is from a registry or has an alias.
 pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";
 
 /// Timeout for the first response of a daemon that is starting.
@@ -62,24 +62,73 @@ pub(super) fn lock_launch(store: &Store) -> io::Result<File> {
     Ok(directory)
 }
 
-/// Finds the managed plugin, whether it was created locally or pulled from a registry.
+/// Finds the managed plugin, whatever its name.
 ///
-/// Waits if Docker is currently enabling the plugin, because it is then listed as disabled for at
-/// least 0.5 s although its daemon is running.
-/// See `tests/findings/running_plugin_is_listed_as_disabled.sh`.
+/// # Errors
+/// Fails if there are several, of which none is enabled or has been launched.
 pub(in crate::cli) async fn find(
     engine: &Engine,
     paths: &Paths,
-) -> Result<Option<Plugin>, EngineError> {
-    let from_registry = format!("/{NAME}");
-    let is_ours = |plugin: &Plugin| plugin.name == NAME || plugin.name.ends_with(&from_registry);
+) -> Result<Option<Plugin>, CommandError> {
+    let plugins = list(engine, paths).await?;
+    // The launch reports an unreadable record.
+    let saved = SavedSettings::load(&Store::at(paths.state())).unwrap_or_default();
+    choose(plugins, &saved)
+}
 
+/// Finds the plugin that an operation has begun with. Another may be preferred meanwhile.
+pub(super) async fn find_named(
+    engine: &Engine,
+    paths: &Paths,
+    name: &str,
+) -> Result<Option<Plugin>, EngineError> {
+    let plugins = list(engine, paths).await?;
+    Ok(plugins.into_iter().find(|plugin| plugin.name == name))
+}
+
+/// Lists all installations of the plugin.
+///
+/// Waits if Docker is currently enabling one, because it is then listed as disabled for at least
+/// 0.5 s although its daemon is running.
+/// See `tests/findings/running_plugin_is_listed_as_disabled.sh`.
+pub(super) async fn list(engine: &Engine, paths: &Paths) -> Result<Vec<Plugin>, EngineError> {
     loop {
-        match engine.plugins().await?.into_iter().find(is_ours) {
-            Some(plugin) if is_being_enabled(&plugin, paths) => sleep(POLL_INTERVAL).await,
-            found => return Ok(found),
+        let mut plugins = engine.plugins().await?;
+        plugins.retain(is_ours);
+        if !plugins.iter().any(|plugin| is_being_enabled(plugin, paths)) {
+            return Ok(plugins);
         }
+        sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Recognises the plugin under any alias, but not that of Weave Net 2, which has similar settings.
+fn is_ours(plugin: &Plugin) -> bool {
+    let has_name = plugin.name == NAME || plugin.name.ends_with(&format!("/{NAME}"));
+    has_name || bundle::has_entrypoint(plugin)
+}
+
+/// Prefers the plugin that is enabled, and then the one that was launched last.
+fn choose(mut plugins: Vec<Plugin>, saved: &SavedSettings) -> Result<Option<Plugin>, CommandError> {
+    let rank = |plugin: &Plugin| (plugin.enabled, saved.describes(plugin));
+    let best = plugins.iter().map(rank).max();
+    plugins.retain(|plugin| Some(rank(plugin)) == best);
+
+    if plugins.len() > 1 {
+        let names = Vec::from_iter(plugins.iter().map(|plugin| plugin.name.as_str()));
+        return Err(CommandError::Failed(format!(
+            "the plugin is installed more than once: {}\n\
+             keep the one that your networks have as their driver, and remove the others with \
+             `docker plugin rm -f`",
+            names.join(", ")
+        )));
+    }
+    Ok(plugins.pop())
+}
+
+/// Returns the name for the plugin. An `existing` one keeps its own, by which networks refer to it.
+pub(super) fn name(existing: Option<&Plugin>) -> &str {
+    existing.map_or(NAME, |plugin| &plugin.name)
 }
 
 /// Detects that Docker is enabling the plugin by its socket directory, which Docker creates first.
@@ -146,23 +195,20 @@ fn is_concurrent_change(error: &EngineError) -> bool {
         || message.contains("already exists")
 }
 
-/// Installs `program` as the plugin, applies `settings`, and starts or restarts it.
+/// Installs `program` as the plugin `name`, applies `settings`, and starts or restarts it.
 ///
 /// Returns a reader for what the new daemon logs.
 pub(in crate::cli) async fn install(
     engine: &Engine,
+    name: &str,
     program: &[u8],
     settings: &RawSettings,
     paths: &Paths,
     configured: Configured<'_>,
 ) -> Result<LogReader, CommandError> {
-    // Keep the name of a plugin from a registry, because networks refer to their driver by name.
-    let existing = find(engine, paths).await?;
-    let name = existing.as_ref().map_or(NAME, |plugin| &plugin.name);
-
     retry(async || {
         prepare(engine, name, program, settings, paths).await?;
-        if let Some(plugin) = find(engine, paths).await? {
+        if let Some(plugin) = find_named(engine, paths, name).await? {
             configured(&plugin)?;
         }
         enable(engine, name, paths).await
@@ -182,7 +228,7 @@ async fn prepare(
     paths: &Paths,
 ) -> Result<(), CommandError> {
     let mut is_reusable = false;
-    if let Some(plugin) = find(engine, paths).await? {
+    if let Some(plugin) = find_named(engine, paths, name).await? {
         is_reusable = bundle::has_program(&plugin, program, engine, paths).await?;
 
         // Docker changes the settings of a plugin only while it is disabled.
@@ -342,6 +388,41 @@ mod tests {
         let crash = format!("{CRASH_MESSAGE} (signal: 6); restarting it\n");
         assert_eq!(failure_in_log(&crash), None);
         assert!(failure_in_log(&crash.repeat(2)).is_some());
+    }
+
+    fn plugin(name: &str, enabled: bool) -> Plugin {
+        Plugin {
+            id: format!("id of {name}"),
+            name: name.to_owned(),
+            enabled,
+            ..Plugin::default()
+        }
+    }
+
+    #[test]
+    fn an_alias_is_recognised_but_not_the_plugin_of_weave_net_2() {
+        let mut alias = plugin("weave:latest", true);
+        alias.config = serde_json::json!({"Entrypoint": ["/weave", "plugin"]});
+        assert!(is_ours(&alias));
+
+        alias.config = serde_json::json!({"Entrypoint": ["/home/weave/launch.sh"]});
+        alias.settings.env = vec!["WEAVE_PASSWORD=".to_owned()];
+        assert!(!is_ours(&alias));
+    }
+
+    #[test]
+    fn of_several_plugins_none_is_chosen_by_chance() {
+        let chosen = |is_enabled, launched: Option<Plugin>| {
+            let saved = SavedSettings::pending(&RawSettings::default(), launched.as_ref());
+            match choose(vec![plugin("a", false), plugin("b", is_enabled)], &saved) {
+                Ok(plugin) => plugin.unwrap().name,
+                Err(error) => error.to_string(),
+            }
+        };
+
+        assert_eq!(chosen(true, Some(plugin("a", false))), "b");
+        assert_eq!(chosen(false, Some(plugin("a", false))), "a");
+        assert!(chosen(false, None).contains("more than once: a, b"));
     }
 
     #[test]

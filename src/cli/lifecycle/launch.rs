@@ -155,7 +155,8 @@ impl Launch {
         let (planned, _) = plan.wanted.load(paths);
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
 
-        super::refusals::warn(&docker.engine, paths).await;
+        let name = launcher.plugin.as_ref().map(|plugin| plugin.name.as_str());
+        super::refusals::warn(&docker.engine, paths, name).await;
         if let Some(notice) = launcher.before.notice {
             eprintln!("weave: {notice}");
         }
@@ -197,19 +198,20 @@ pub(in crate::cli) async fn setup(
     client: &Client,
 ) -> Result<CommandOutcome, CommandError> {
     let engine = DockerHost::from_env(paths, client).await?.engine;
-    let outcome = install::retry(async || {
-        if install::find(&engine, paths).await?.is_some() {
-            return Ok(CommandOutcome::unchanged());
+    let (name, outcome) = install::retry(async || {
+        if let Some(plugin) = install::find(&engine, paths).await? {
+            return Ok((plugin.name, CommandOutcome::unchanged()));
         }
 
         let archive = bundle::archive(bundle::MANIFEST, &fs::read("/proc/self/exe")?)?;
         engine.create_plugin(NAME, archive.into()).await?;
-        Ok(CommandOutcome::changed("installed the plugin"))
+        let outcome = CommandOutcome::changed("installed the plugin");
+        Ok((NAME.to_owned(), outcome))
     })
     .await?;
 
     terminal::print(&format!(
-        "the plugin {NAME} is ready; next: weave launch [HOST...]\n"
+        "the plugin {name} is ready; next: weave launch [HOST...]\n"
     ))?;
     Ok(outcome)
 }
@@ -760,6 +762,7 @@ impl<'a> Launcher<'a> {
 
         let log = install::install(
             self.engine,
+            install::name(self.plugin.as_ref()),
             &plan.program,
             &plan.wanted,
             self.paths,

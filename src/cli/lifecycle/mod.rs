@@ -3,6 +3,7 @@
 mod bundle;
 mod changes;
 mod components;
+mod contested_names;
 pub(super) mod docker_host;
 #[cfg(test)]
 mod golden;

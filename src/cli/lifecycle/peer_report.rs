@@ -320,7 +320,7 @@ fn connected(id: PeerId, mesh: &MeshStatus, report: &Report) -> (String, bool) {
 
 fn unreachable(cause: &str, port: u16) -> String {
     // `cause` is the text of an `io::Error`, or the mesh's own message for a timeout.
-    if cause.contains(&format!("(os error {})", libc::ECONNREFUSED)) {
+    if crate::status::is_port_closed(cause) {
         return format!(
             "connection refused; run `weave launch` on that host, or check that it uses port \
              {port} (retrying in the background)"

@@ -16,8 +16,10 @@ use weave_labels::keys::{self, Place};
 use weave_labels::service_labels::MislabelledTasks;
 use weave_linux::interfaces::GWBRIDGE;
 use weave_plugin::bridge_options::HOST_BINDING;
+use weave_plugin::open_networks;
+use weave_policy::ALLOW;
 
-use super::install;
+use super::{contested_names, install};
 use crate::cli::error::CommandError;
 use crate::reconcile::networks::connectivity::is_own;
 
@@ -27,24 +29,31 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// What the checks know about this host.
 struct Host<'a> {
     engine: &'a Engine,
+    /// The name of the installed plugin.
+    plugin: Option<&'a str>,
     /// The networks by ID.
     networks: BTreeMap<String, Network>,
     tasks: MislabelledTasks,
     defaults: std::io::Result<BridgeDefaults>,
 }
 
-/// Prints a warning for each container that would be refused. A failure does not stop the launch.
-pub(super) async fn warn(engine: &Engine, paths: &Paths) {
-    let failure = match timeout(TIMEOUT, find(engine, paths)).await {
-        Ok(Ok(refusals)) => {
-            for (name, reason) in refusals {
-                let reason = printable(reason);
-                eprintln!(
-                    "weave: warning: container {name} will be refused at its next start: {reason}"
-                );
-            }
-            return;
+/// Prints a warning for each container that would be refused, or may lose a name. A failure does not
+/// stop the launch.
+pub(super) async fn warn(engine: &Engine, paths: &Paths, plugin: Option<&str>) {
+    let check = async {
+        for (name, reason) in find(engine, paths, plugin).await? {
+            let reason = printable(reason);
+            eprintln!(
+                "weave: warning: container {name} will be refused at its next start: {reason}"
+            );
         }
+        for risk in contested_names::find(engine, paths).await? {
+            eprintln!("weave: warning: {}", printable(risk));
+        }
+        Ok::<_, CommandError>(())
+    };
+    let failure = match timeout(TIMEOUT, check).await {
+        Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("Docker did not respond within {TIMEOUT:?}"),
     };
@@ -54,14 +63,18 @@ pub(super) async fn warn(engine: &Engine, paths: &Paths) {
     );
 }
 
-/// Returns whether a network has one of our drivers.
-pub(in crate::cli) fn has_our_driver(network: &Network) -> bool {
+/// Returns whether a network has one of our drivers. `plugin` is the name of the installed plugin.
+pub(in crate::cli) fn has_our_driver(network: &Network, plugin: Option<&str>) -> bool {
     // The plugin may be gone, and its name may begin with a registry.
-    is_own(network, None) || network.driver.ends_with(install::NAME)
+    is_own(network, plugin) || network.driver.ends_with(install::NAME)
 }
 
 /// Returns the reason for each refusal, by the container's name.
-async fn find(engine: &Engine, paths: &Paths) -> Result<BTreeMap<String, String>, CommandError> {
+async fn find(
+    engine: &Engine,
+    paths: &Paths,
+    plugin: Option<&str>,
+) -> Result<BTreeMap<String, String>, CommandError> {
     let mut refusals = BTreeMap::new();
     let containers = engine.containers().await?;
     if containers.is_empty() {
@@ -72,6 +85,7 @@ async fn find(engine: &Engine, paths: &Paths) -> Result<BTreeMap<String, String>
     let data_root = DataRoot::in_use(paths).unwrap_or_default();
     let host = Host {
         engine,
+        plugin,
         networks: networks.map(|one| (one.id.clone(), one)).collect(),
         tasks: MislabelledTasks::read(&data_root.resolve(paths))?,
         defaults: dockerd::bridge_defaults(paths),
@@ -87,17 +101,25 @@ async fn find(engine: &Engine, paths: &Paths) -> Result<BTreeMap<String, String>
 }
 
 impl Host<'_> {
+    fn is_ours(&self, network: &Network) -> bool {
+        has_our_driver(network, self.plugin)
+    }
+
     async fn refusal(&self, container: &Container) -> Result<Option<String>, EngineError> {
         let endpoints = container.network_settings.networks.values();
         let networks =
             Vec::from_iter(endpoints.filter_map(|one| self.networks.get(&one.network_id)));
-        let ours = Vec::from_iter(networks.iter().copied().filter(|one| has_our_driver(one)));
+        let ours = Vec::from_iter(networks.iter().copied().filter(|one| self.is_ours(one)));
         if ours.is_empty() {
             return Ok(None);
         }
 
-        // Only a container that has an unknown key needs the labels of its image.
-        if keys::check_container(&container.labels).is_err() {
+        // Only these containers need the labels of their image.
+        let foreign = networks.iter().filter(|one| !self.is_ours(one));
+        let open = foreign.copied().try_for_each(open_networks::check_foreign);
+        if keys::check_container(&container.labels).is_err()
+            || (open.is_err() && container.labels.has(ALLOW))
+        {
             let manifest = container.image_manifest_descriptor.as_ref();
             let platform = manifest.and_then(|manifest| manifest.platform.as_ref());
             let image = found(self.engine.image(&container.image_id, platform).await)?;
@@ -105,6 +127,11 @@ impl Host<'_> {
                 .labels
                 .with_image(image.map(|image| image.config.labels));
             if let Err(error) = keys::check_container(&labels) {
+                return Ok(Some(error.to_string()));
+            }
+            if let Err(error) = open
+                && open_networks::expects_protection(&labels)
+            {
                 return Ok(Some(error.to_string()));
             }
         }
@@ -141,7 +168,7 @@ impl Host<'_> {
     /// Returns why ports might lose Docker's default address on a container with these networks.
     fn lost_default(&self, networks: &[&Network]) -> Option<String> {
         let external = || networks.iter().filter(|one| !one.internal);
-        if !external().any(|one| has_our_driver(one) && one.scope == "local") {
+        if !external().any(|one| self.is_ours(one) && one.scope == "local") {
             return None;
         }
 
@@ -161,7 +188,7 @@ impl Host<'_> {
         let is_bound =
             |one: &Network| one.name == GWBRIDGE && one.options.get(HOST_BINDING) == Some(address);
         let has_own_address =
-            external().any(|one| !has_our_driver(one) || one.options.contains_key(HOST_BINDING));
+            external().any(|one| !self.is_ours(one) || one.options.contains_key(HOST_BINDING));
         if has_own_address || self.networks.values().any(is_bound) {
             return None;
         }
@@ -217,7 +244,7 @@ mod tests {
         );
 
         let root = tempfile::tempdir().unwrap();
-        let refusals = find(&fake.engine(), &Paths::below(root.path()))
+        let refusals = find(&fake.engine(), &Paths::below(root.path()), None)
             .await
             .unwrap();
         assert_eq!(Vec::from_iter(refusals.keys()), ["mistyped"]);

@@ -88,7 +88,7 @@ impl Reset {
         });
         let _ = client.command(&hide).await;
 
-        if let Some(plugin) = plugin {
+        if let Some(plugin) = &plugin {
             terminal::progress("removing the plugin");
             // Docker needs the driver to remove its networks, so remove the plugin last.
             remove_networks(engine, &plugin.name, is_enabled).await;
@@ -110,7 +110,8 @@ impl Reset {
         remove_runtime_state(paths).map_err(unfinished)?;
         remove_directory(&paths.state()).map_err(unfinished)?;
 
-        containers::warn_of_affected(engine, paths).await;
+        let removed = plugin.as_ref().map(|plugin| plugin.name.as_str());
+        containers::warn_of_affected(engine, paths, removed).await;
         if !attached.is_empty() {
             eprintln!(
                 "weave: these containers have lost the interfaces from `weave attach`; attach them \

@@ -11,9 +11,10 @@ use std::{fs, io};
 use weave_common::paths::Paths;
 use weave_common::store::{self, Store};
 use weave_datapath::NAMESPACE;
-use weave_docker::engine::{Engine, EngineError, Plugin, found};
+use weave_docker::engine::{Engine, EngineError, Plugin};
 use weave_ipam::pools::DEFAULT_NETWORK;
 use weave_linux::netns::NetNs;
+use weave_plugin::default_network::LEGACY_DRIVER;
 
 use super::saved_settings::SavedSettings;
 use super::{bundle, install, reset, stored_state};
@@ -62,13 +63,14 @@ impl<'a> Snapshot<'a> {
             contents.push((path, content));
         }
 
+        let networks = engine.networks(LEGACY_DRIVER).await?;
         Ok(Self {
             engine,
             paths,
             plugin,
             program,
             files: contents,
-            has_default_network: found(engine.network(DEFAULT_NETWORK).await)?.is_some(),
+            has_default_network: networks.iter().any(|one| one.name == DEFAULT_NETWORK),
             has_namespace: NetNs::open_persistent(&paths.run(), NAMESPACE)?.is_some(),
         })
     }
@@ -114,8 +116,13 @@ impl<'a> Snapshot<'a> {
         Ok(())
     }
 
+    async fn current_plugin(&self) -> Result<Option<Plugin>, EngineError> {
+        let name = install::name(self.plugin.as_ref());
+        install::find_named(self.engine, self.paths, name).await
+    }
+
     async fn stop_plugin(&self) -> Result<(), CommandError> {
-        let plugin = install::find(self.engine, self.paths).await?;
+        let plugin = self.current_plugin().await?;
         let Some(plugin) = plugin.filter(|plugin| plugin.enabled) else {
             return Ok(());
         };
@@ -143,7 +150,7 @@ impl<'a> Snapshot<'a> {
     }
 
     async fn restore_plugin(&self) -> Result<(), CommandError> {
-        let current = install::find(self.engine, self.paths).await?;
+        let current = self.current_plugin().await?;
         let Some(previous) = &self.plugin else {
             if let Some(current) = current {
                 self.engine.remove_plugin(&current.name).await?;
@@ -175,7 +182,7 @@ impl<'a> Snapshot<'a> {
             .await?;
 
         // A copy has a new ID, which the saved settings must refer to.
-        if let Some(restored) = install::find(self.engine, self.paths).await? {
+        if let Some(restored) = self.current_plugin().await? {
             SavedSettings::follow_copy(&Store::at(self.paths.state()), previous, &restored)?;
         }
 

@@ -182,7 +182,8 @@ impl SavedSettings {
         RawSettings::new(changed, &[]).or(RawSettings::new(unchanged, &[]))
     }
 
-    fn describes(&self, plugin: &Plugin) -> bool {
+    /// Returns whether the record was written for this plugin.
+    pub(super) fn describes(&self, plugin: &Plugin) -> bool {
         self.plugin.as_ref() == Some(&plugin.id)
     }
 }

@@ -105,8 +105,11 @@ async fn remove_unused_devices(engine: &Engine, paths: &Paths) -> Result<(), Com
     }
 
     if has_endpoints(paths)? {
-        eprintln!("weave: keeping the network devices and firewall rules: they have endpoints");
-        containers::warn_of_affected(engine, paths).await;
+        eprintln!(
+            "weave: keeping the network devices and firewall rules: they have endpoints, of \
+             running containers or of `weave expose`; a reboot removes them"
+        );
+        containers::warn_of_affected(engine, paths, None).await;
         return Ok(());
     }
 
@@ -168,9 +171,11 @@ fn has_endpoints(paths: &Paths) -> Result<bool, CommandError> {
 
     let mut netlink = Netlink::open(&namespace).map_err(|error| failed(&error))?;
     let links = netlink.links(None).map_err(|error| failed(&error))?;
-    Ok(links
-        .iter()
-        .any(|link| link.kind == "veth" && !is_gateway_port(&link.name)))
+
+    // Both ends of the tunnel's veth pairs are in this namespace. The pair of a container that has
+    // ended since the plugin was removed has no carrier.
+    let mut attached = links.iter().filter(|link| link.peer_namespace.is_some());
+    Ok(attached.any(|link| link.kind == "veth" && link.carrier && !is_gateway_port(&link.name)))
 }
 
 /// Describes an error without the advice to set `DOCKER_HOST`, which has no effect here.

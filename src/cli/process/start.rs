@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::sys::signal::SigSet;
-use weave_common::paths::Paths;
+use weave_common::paths::{COMMAND, Paths};
 use weave_common::store::Store;
 use weave_config::{LAUNCH_DEFAULTS, LoadedSettings, LogFilter, Rejected, SettingArgs, Settings};
 use weave_linux::{fd_store, memory, open_files, privileges};
 
-use super::logging;
+use super::{logging, offered_command};
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::saved_settings::{LOST, LOST_REMEDY, SavedSettings};
 use crate::cli::{FAILED, OK, advice, terminal};
@@ -194,6 +194,11 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     }
     for rejected in &loaded.rejected {
         tracing::warn!("setting {rejected}");
+    }
+    if plugin.is_some()
+        && let Err(error) = offered_command::offer(&paths)
+    {
+        tracing::warn!(%error, "failed to create {COMMAND}; install the `weave` command instead");
     }
 
     let paths = paths.with_docker_socket(loaded.settings.docker_socket.as_ref());

@@ -99,6 +99,7 @@ mod tests {
     fn a_denial_needs_both_the_policy_and_the_probe() {
         for (forecast, response, expected) in [
             (Forecast::Denied, Response::Timeout, Denied),
+            (Forecast::Denied, Response::Dropped, Denied),
             (Forecast::Denied, Response::PingOnly, Denied),
             (Forecast::Denied, Response::Refusal, Unenforced),
             (Forecast::Prohibited, Response::Refusal, Denied),

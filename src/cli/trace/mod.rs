@@ -28,6 +28,7 @@ use weave_linux::netns::NetNs;
 use weave_network::{EndpointStatus, PathFault, Transport};
 use weave_policy::{Decision, Identity, Protocol, Traffic, Verdict};
 use weave_resolver::Resolver;
+use weave_services::ServiceStatus;
 
 use self::conclusion::{Conclusion, Forecast};
 use self::destination::Destination;
@@ -108,19 +109,13 @@ impl Trace {
         }
 
         let Destination { host, traffic } = self.to;
-        let sections = [
-            Section::Endpoints,
-            Section::Networks,
-            Section::Services,
-            Section::Health,
-        ];
+        let sections = [Section::Endpoints, Section::Services, Section::Health];
         let report = client.sections(&sections).await?;
         let docker = DockerHost::connect(None, paths, client).await?;
 
-        let identify = PolicyCommand::Identify(self.from.clone());
-        let members: Vec<_> = client.policy(identify).await?;
+        let members = client.policy(PolicyCommand::Identify(self.from.clone()));
         let container =
-            source::find(&docker.engine, &self.from, &members, &report.endpoints).await?;
+            source::find(&docker.engine, &self.from, members, &report.endpoints).await?;
         let name = container.name.trim_start_matches('/');
         let owner = source::namespace_owner(&docker.engine, &container).await?;
         if let Some(owner) = &owner {
@@ -618,8 +613,7 @@ impl<'a> Tracer<'a> {
             };
         };
 
-        let ready = service.backends.iter().filter(|task| task.is_ready());
-        let tasks: Vec<IpAddr> = ready.map(|task| task.address.into()).collect();
+        let tasks = ready_tasks(service);
         let subject = format!("{address} is the virtual IP of {}", service.service);
         if tasks.is_empty() {
             let mut text = format!("{subject}, which has no ready tasks");
@@ -830,6 +824,17 @@ impl<'a> Tracer<'a> {
         })
     }
 
+    /// Returns the addresses to which the source's kernel may send a packet for `address`.
+    fn receivers(&self, address: IpAddr) -> BTreeSet<IpAddr> {
+        let mut receivers = BTreeSet::from([address]);
+        for service in &self.report.services {
+            if service.vip == address {
+                receivers.extend(ready_tasks(service));
+            }
+        }
+        receivers
+    }
+
     /// Probes all addresses at once, and concludes the trace.
     fn probe(&self, mut forecasts: Vec<(IpAddr, Forecast)>) -> io::Result<Conclusion> {
         let traffic = self.traffic;
@@ -842,9 +847,16 @@ impl<'a> Tracer<'a> {
             results.push((address, Conclusion::Unreachable));
         }
 
-        let probes = forecasts.iter().map(|(to, _)| {
-            let source_port = (!self.is_on_link(*to)).then_some(self.probe_port);
-            probe::probe(*to, traffic, source_port)
+        // On a path that loses packets, the probe needs the time for a retransmission.
+        let is_reliable = self.report.health.faulty_paths.is_empty();
+        let probes = forecasts.iter().map(async |&(to, forecast)| {
+            let source_port = (!self.is_on_link(to)).then_some(self.probe_port);
+            let response = probe::probe(to, traffic, source_port);
+            if forecast == Forecast::Denied && is_reliable {
+                probe::expect_drop(&self.namespace, &self.receivers(to), response).await
+            } else {
+                response.await
+            }
         });
         let responses = probe::in_namespace(&self.namespace, join_all(probes))?;
         for ((address, forecast), response) in forecasts.iter().zip(&responses) {
@@ -1049,4 +1061,10 @@ fn print_step(outcome: StepOutcome, step: &str, text: &str) -> io::Result<()> {
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     items.join(", ")
+}
+
+/// Returns the addresses over which a service's virtual IP balances.
+fn ready_tasks(service: &ServiceStatus) -> Vec<IpAddr> {
+    let ready = service.backends.iter().filter(|task| task.is_ready());
+    ready.map(|task| task.address.into()).collect()
 }

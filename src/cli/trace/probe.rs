@@ -1,5 +1,6 @@
 //! Sends real packets from a container's network namespace.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -7,9 +8,11 @@ use std::{fmt, io};
 use rand::seq::SliceRandom;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use weave_datapath::frames::checksum;
 use weave_linux::ip_version::IpVersion;
+use weave_linux::neighbour::Reachability;
+use weave_linux::netlink::{Netlink, NetlinkError};
 use weave_linux::netns::NetNs;
 use weave_policy::{Protocol, Traffic};
 
@@ -21,6 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to wait for a response to a datagram, and the interval between pings.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How much later than a round trip the response to a probe may arrive, at least. The tunnel's
+/// queues can reorder the packets of different flows.
+const REORDERING_MARGIN: Duration = Duration::from_millis(100);
+
+/// The interval at which the state of a neighbour is read.
+const NEIGHBOUR_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The response to a probe.
 #[derive(Debug)]
 pub(super) enum Response {
@@ -30,6 +40,8 @@ pub(super) enum Response {
     PingOnly,
     /// The destination's kernel reported a closed port.
     Refusal,
+    /// The destination did not respond to the probe, but to a later ARP request or solicitation.
+    Dropped,
     Timeout,
     Error(io::Error),
 }
@@ -54,6 +66,7 @@ impl fmt::Display for Response {
             Self::Refusal => f.write_str(
                 "refused: the packet arrived, but nothing listens on that port and address",
             ),
+            Self::Dropped => f.write_str("no response, as expected"),
             Self::Timeout => write!(f, "no response within {}", duration(TIMEOUT)),
             Self::Error(error) => write!(f, "{error}"),
         }
@@ -90,6 +103,64 @@ pub(super) async fn probe(to: IpAddr, traffic: Traffic, source_port: Option<u16>
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Response::Refusal,
         Ok(Err(error)) => Response::Error(error),
         Err(_) => Response::Timeout,
+    }
+}
+
+/// Awaits the `response` to a probe that policy should drop, but only until it would have arrived.
+///
+/// Policy lets ARP and neighbour discovery pass, and those take the same path as the probe. If the
+/// destination answers a request that was sent after the probe, it has had its chance to answer
+/// the probe too, however slow the path is. If not, the probe runs into its timeout.
+///
+/// `receivers` are the containers to which the probe may have gone: several behind a virtual IP.
+pub(super) async fn expect_drop(
+    namespace: &NetNs,
+    receivers: &BTreeSet<IpAddr>,
+    response: impl Future<Output = Response>,
+) -> Response {
+    let overdue = async {
+        let start = Instant::now();
+        confirm_neighbours(namespace, receivers).await?;
+        sleep(start.elapsed().max(REORDERING_MARGIN)).await;
+        Ok::<_, NetlinkError>(())
+    };
+
+    // The probe starts first, and a response that has arrived takes precedence.
+    tokio::select! {
+        biased;
+        response = response => response,
+        Ok(()) = overdue => Response::Dropped,
+    }
+}
+
+/// Waits until the kernel has resolved one of `addresses`, and thus sent the packets that were
+/// waiting for that, and then for one more round trip to each that it has resolved. Never returns
+/// if none is resolved, or one stops responding.
+async fn confirm_neighbours(
+    namespace: &NetNs,
+    addresses: &BTreeSet<IpAddr>,
+) -> Result<(), NetlinkError> {
+    let mut netlink = Netlink::open(namespace)?;
+    let mut solicited = BTreeSet::new();
+    loop {
+        let mut confirmed = 0;
+        for &address in addresses {
+            let Some((device, reachability)) = netlink.neighbour(address)? else {
+                continue;
+            };
+
+            if !solicited.contains(&address) {
+                netlink.solicit_neighbour(device, address)?;
+                solicited.insert(address);
+            } else if matches!(reachability, Reachability::Confirmed) {
+                confirmed += 1;
+            }
+        }
+
+        if confirmed > 0 && confirmed == solicited.len() {
+            return Ok(());
+        }
+        sleep(NEIGHBOUR_INTERVAL).await;
     }
 }
 
@@ -200,4 +271,71 @@ fn open(
         socket.bind(&source.into())?;
     }
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::{AsFd, AsRawFd};
+
+    use weave_linux::testing::sh;
+
+    use super::*;
+
+    /// Returns what probes that should be dropped get over IPv4 and IPv6, from a destination in
+    /// whose namespace `script` has run. Each is sent before and after the address is resolved.
+    fn responses(script: &str) -> Vec<Response> {
+        let [source, destination] = [(); 2].map(|()| NetNs::anonymous().unwrap());
+        let descriptor = destination.as_fd().as_raw_fd();
+        let path = format!("/proc/{}/fd/{descriptor}", std::process::id());
+        let pair = format!("ip link add eth0 type veth peer name eth0 netns {path}");
+        source.run(|| sh(&pair)).unwrap();
+        for (number, namespace) in [(1, &source), (2, &destination)] {
+            let configure = format!(
+                "ip link set eth0 addrgenmode none up
+                 ip address add 10.9.0.{number}/24 dev eth0
+                 ip address add fd09::{number}/64 dev eth0 nodad"
+            );
+            namespace.run(|| sh(&configure)).unwrap();
+        }
+        destination.run(|| sh(script)).unwrap();
+
+        let probe = |to: &str| {
+            // A late response to the previous probe's neighbour request would pass for this one's.
+            let drain =
+                "until tc -s qdisc show dev eth0 | grep -q 'backlog 0b'; do sleep 0.1; done";
+            destination.run(|| sh(drain)).unwrap();
+
+            let to = to.parse().unwrap();
+            // Without a timeout, the result does not depend on the machine's speed.
+            let response = async {
+                let error = exchange(to, Traffic::Port(Protocol::Tcp, 80), None).await;
+                assert_eq!(error.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+                Response::Refusal
+            };
+            in_namespace(&source, expect_drop(&source, &[to].into(), response)).unwrap()
+        };
+        ["10.9.0.2", "10.9.0.2", "fd09::2", "fd09::2"]
+            .map(probe)
+            .into()
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_dropped_probe_needs_no_timeout() {
+        let filter = "nft 'table inet t { chain c { type filter hook input priority 0; \
+                      tcp dport 80 drop; }; }'";
+        for response in responses(filter) {
+            assert!(matches!(response, Response::Dropped), "{response}");
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_probe_that_arrives_over_a_slow_path_is_noticed() {
+        // Each response waits for about three times the margin.
+        let limit = "tc qdisc add dev eth0 root tbf rate 2kbit burst 100 limit 10000";
+        for response in responses(limit) {
+            assert!(response.has_arrived(), "{response}");
+        }
+    }
 }

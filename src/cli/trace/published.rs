@@ -204,7 +204,7 @@ async fn probe_local_servers(
         let outcome = match response {
             Response::Reply(_) | Response::PingOnly => StepOutcome::Passed,
             Response::Refusal => StepOutcome::Failed,
-            Response::Timeout | Response::Error(_) => StepOutcome::Warning,
+            Response::Dropped | Response::Timeout | Response::Error(_) => StepOutcome::Warning,
         };
         let text = format!("{} inside {name}: {response}", server.target);
         print_step(outcome, "probe", &text)?;

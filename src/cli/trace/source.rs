@@ -14,20 +14,26 @@ use crate::cli::error::CommandError;
 /// such a chain into a cycle.
 const MAX_NAMESPACE_DEPTH: usize = 8;
 
+/// The states of the containers that `docker ps` lists.
+const RUNNING_STATES: [&str; 3] = ["running", "paused", "restarting"];
+
 /// Finds a running container by its name, its service, or its ID, in that order.
 ///
-/// `members` are the IDs and identities of the local containers of the services with that name.
+/// `members` yields the IDs and identities of the local containers of the services with that name.
 /// `endpoints` are those of all hosts. The name of a remote container is never an ID prefix.
 pub(super) async fn find(
     engine: &Engine,
     reference: &str,
-    members: &[(String, Identity)],
+    members: impl Future<Output = Result<Vec<(String, Identity)>, CommandError>>,
     endpoints: &[EndpointStatus],
 ) -> Result<ContainerDetail, CommandError> {
-    let containers = engine.containers().await?;
-    let id = match containers.iter().find(|one| one.name() == reference) {
-        Some(container) => Some(container.id.as_str()),
-        None => first_member(members, reference)?,
+    // The filter is a regular expression, so it can match other names as well.
+    let pattern = format!("^/?{reference}$");
+    let mut named = engine.find_containers("name", &pattern).await?;
+    named.retain(|one| one.name() == reference && RUNNING_STATES.contains(&one.state.as_str()));
+    let id = match named.pop() {
+        Some(container) => Some(container.id),
+        None => first_member(&members.await?, reference)?.map(str::to_owned),
     };
 
     let is_remote = endpoints
@@ -35,7 +41,7 @@ pub(super) async fn find(
         .any(|endpoint| !endpoint.local && endpoint.container.as_deref() == Some(reference));
 
     let detail = match id {
-        Some(id) => found(engine.container(id).await)?,
+        Some(id) => found(engine.container(&id).await)?,
         None if is_remote => None,
         None => engine.resolve_container(reference).await?,
     };
@@ -128,9 +134,37 @@ mod tests {
         ];
         let fake = FakeEngine::start(Some("1.41"), responses);
 
-        let error = find(&fake.engine(), "db", &[], &[]).await.unwrap_err();
+        let none = || async { Ok(Vec::new()) };
+        let error = find(&fake.engine(), "db", none(), &[]).await.unwrap_err();
         assert!(matches!(error, CommandError::Usage(_)), "{error}");
-        assert!(find(&fake.engine(), "db12", &[], &[]).await.is_ok());
+        assert!(find(&fake.engine(), "db12", none(), &[]).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_service_is_looked_up_only_if_no_running_container_has_the_name() {
+        for (state, expected) in [("running", "1"), ("exited", "2")] {
+            let list = format!(r#"[{{"Id":"1","Names":["/db"],"State":"{state}"}}]"#);
+            let responses = [
+                ("/containers/json", list.as_str()),
+                (
+                    "/containers/1/json",
+                    r#"{"Id":"1","State":{"Running":true}}"#,
+                ),
+                (
+                    "/containers/2/json",
+                    r#"{"Id":"2","State":{"Running":true}}"#,
+                ),
+            ];
+            let fake = FakeEngine::start(Some("1.41"), responses);
+            let members = async {
+                assert_eq!(state, "exited");
+                let identity = Identity::new("db-1", &Default::default());
+                Ok(vec![("2".to_owned(), identity)])
+            };
+
+            let found = find(&fake.engine(), "db", members, &[]).await;
+            assert_eq!(found.unwrap().id, expected);
+        }
     }
 
     #[test]

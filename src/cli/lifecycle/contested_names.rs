@@ -1,0 +1,166 @@
+//! Names the running containers that may lose a name once all hosts run this version.
+//!
+//! Earlier versions don't say which of their containers hold data. The running daemon therefore
+//! knows only that another host has the same name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_common::labels::keys::REPLICAS;
+use weave_common::nicknames::{Nicknames, short_list};
+use weave_common::paths::Paths;
+use weave_common::types::PeerId;
+use weave_dns::{DataHolder, DnsEntry};
+use weave_docker::data_root::DataRoot;
+use weave_docker::engine::Engine;
+use weave_labels::container_files::StoredContainer;
+use weave_plugin::name_owners::data_holder;
+
+use crate::cli::client::Client;
+use crate::cli::error::CommandError;
+use crate::status::render::Section;
+
+/// One of this host's names that another host has too.
+#[derive(Debug, PartialEq, Eq)]
+struct Shared<'a> {
+    /// The name without the domain.
+    name: &'a str,
+    theirs: &'a DnsEntry,
+}
+
+/// Returns a sentence for each container or added name that is at risk.
+pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Vec<String>, CommandError> {
+    // Without a daemon that this version understands, no names cross hosts.
+    let client = Client::new(paths);
+    let Ok(report) = client.sections(&[Section::Dns, Section::Peers]).await else {
+        return Ok(Vec::new());
+    };
+    let (Some(dns), Some(mesh)) = (&report.dns, &report.mesh) else {
+        return Ok(Vec::new());
+    };
+
+    let hosts = mesh.nicknames();
+    let mut shared = shared_names(&dns.entries, mesh.id, dns.domain.as_str());
+    let added = shared.remove(&None).unwrap_or_default();
+    let mut risks = Vec::from_iter(added.iter().map(|one| {
+        format!(
+            "the added name {} has other addresses on {}, and only one host will keep it; add all \
+             its addresses on both, or remove it on one",
+            one.name,
+            hosts.unique(one.theirs.peer)
+        )
+    }));
+
+    let root = DataRoot::in_use(paths).unwrap_or_default().resolve(paths);
+    for container in engine.containers().await? {
+        let Some(names) = shared.get(&Some(container.name())) else {
+            continue;
+        };
+        let stored = StoredContainer::read(&root, &container.id)?;
+        if let Some(holder) = data_holder(engine, &stored, &stored.labels).await {
+            let at_risk = names.iter().filter(|one| is_claimed(one, &stored, &holder));
+            risks.extend(describe(&stored.name, &holder, at_risk.collect(), &hosts));
+        }
+    }
+    Ok(risks)
+}
+
+/// Returns the names that this host shares with another, by the name of their container.
+fn shared_names<'a>(
+    entries: &'a [DnsEntry],
+    me: PeerId,
+    domain: &str,
+) -> BTreeMap<Option<&'a str>, Vec<Shared<'a>>> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for entry in entries {
+        let key = (entry.name.as_str(), &entry.segment);
+        by_name.entry(key).or_default().push(entry);
+    }
+
+    let suffix = format!(".{domain}");
+    let mut shared = BTreeMap::<_, Vec<_>>::new();
+    for ((name, segment), entries) in by_name {
+        let addresses = |peer: PeerId| {
+            let of_peer = entries.iter().filter(|entry| entry.peer == peer);
+            BTreeSet::from_iter(of_peer.map(|entry| entry.address))
+        };
+        let is_rival = |one: &DnsEntry| {
+            one.peer != me && (segment.is_some() || addresses(one.peer) != addresses(me))
+        };
+        let Some(theirs) = entries.iter().copied().find(|one| is_rival(one)) else {
+            continue;
+        };
+
+        let name = name.strip_suffix(&suffix).unwrap_or(name);
+        let own = entries.iter().copied().filter(|one| one.peer == me);
+        for container in BTreeSet::from_iter(own.map(|one| one.container.as_deref())) {
+            let names = shared.entry(container).or_default();
+            names.push(Shared { name, theirs });
+        }
+    }
+    shared
+}
+
+/// Returns whether a container with data would compete for a name.
+fn is_claimed(shared: &Shared<'_>, stored: &StoredContainer, holder: &DataHolder) -> bool {
+    let aliases = stored.aliases.values().flatten();
+    let mut own = aliases.chain([&stored.name, &stored.hostname]);
+    if holder.is_replica && own.any(|name| name.eq_ignore_ascii_case(shared.name)) {
+        return false;
+    }
+
+    // Compose begins the name of a container with that of its project.
+    let other = shared.theirs.container.as_deref().unwrap_or_default();
+    holder.service.as_ref().is_none_or(|(project, service)| {
+        !service.eq_ignore_ascii_case(shared.name) || other.starts_with(project.as_str())
+    })
+}
+
+fn describe(
+    container: &str,
+    holder: &DataHolder,
+    names: Vec<&Shared<'_>>,
+    hosts: &Nicknames,
+) -> Option<String> {
+    let theirs = names.first()?.theirs;
+    Some(format!(
+        "container {container} ({}) will lose the name {} if {} on {} holds data too and is newer; \
+         remove one of them or, if they are replicas, give each the label {REPLICAS}=true",
+        holder.data,
+        short_list(BTreeSet::from_iter(names.iter().map(|one| one.name))),
+        theirs.container.as_deref().unwrap_or("its namesake"),
+        hosts.unique(theirs.peer),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_common::types::SegmentId;
+
+    use super::*;
+
+    #[test]
+    fn a_name_is_shared_only_on_one_segment_or_for_different_addresses() {
+        let entry = |host: u8, name: &str, segment: Option<&str>, address: u8| DnsEntry {
+            name: format!("{name}.weave.local").parse().unwrap(),
+            address: [10, 0, 0, address].into(),
+            container: segment.map(|_| "db".to_owned()),
+            segment: segment.map(SegmentId::of_name),
+            peer: PeerId::from_bytes([host; 16]),
+            reachable: true,
+        };
+        let entries = [
+            entry(1, "db", Some("shop"), 1),
+            entry(2, "db", Some("shop"), 2),
+            entry(1, "cache", Some("shop"), 1),
+            entry(2, "cache", Some("blog"), 3),
+            entry(1, "printer", None, 4),
+            entry(2, "printer", None, 4),
+            entry(1, "primary", None, 5),
+            entry(2, "primary", None, 6),
+        ];
+
+        let shared = shared_names(&entries, entries[0].peer, "weave.local");
+        let names = Vec::from_iter(shared.values().flatten().map(|one| one.name));
+        assert_eq!(names, ["primary", "db"]);
+    }
+}
