@@ -20,7 +20,7 @@ TEST_PROFILE = $(or $(PROFILE),dev)
 SELECTED_TESTS := --skip manual_ $(if $(filter 0,$(shell id -u)),--include-ignored)
 FAIL_ON_PANIC := --config 'target."cfg(unix)".runner=["$(CURDIR)/.ci/fail_on_panic.sh"]'
 # Runs the tests that these arguments of cargo select. nextest gives each a process. Without it, they
-# must take turns, because the child process of one test keeps the sockets and TAP devices of another
+# must take turns, because the child process of one test keeps the sockets of another
 # open until it calls exec.
 ifneq ($(shell command -v cargo-nextest),)
 RUN_TESTS = cargo nextest run --locked --cargo-profile $(TEST_PROFILE) $(FAIL_ON_PANIC) $(1) -- $(SELECTED_TESTS)
@@ -158,7 +158,7 @@ upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade standalone hosts and a swarm, a
 # Not part of `make test-all`: it downloads three kernels, and is slow under emulation.
 kernel-test: root kernel-deps ## run the kernel-facing tests on Debian's Linux 5.10, 6.1 and 6.12 in qemu (KERNEL=6.12, TEST=part of a name, BINARIES=prebuilt tests)
 	@set -eo pipefail; \
-	  binaries=$(if $(BINARIES),'$(BINARIES)',$$(cargo test --locked --lib --test netns --no-run --message-format json-render-diagnostics | jq -r 'select(.profile.test).executable')); \
+	  binaries=$(if $(BINARIES),'$(BINARIES)',$$(cargo test --locked --lib --test netns --test tunnel_netns --no-run --message-format json-render-diagnostics | jq -r 'select(.profile.test).executable')); \
 	  tests/vm/kernels.sh $$binaries
 
 # Not part of `make test-all`: it takes an hour under emulation.

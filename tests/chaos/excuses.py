@@ -76,7 +76,7 @@ def engine_takes_an_old_exit_for_a_new_one(excuses, state):
         if len(times) >= MIN_FALSE_EXITS and id in state.container_names:
             yield id
 
-    warnings = [line for line in state.warnings if "containers are cut off" in line]
+    warnings = [line for line in state.warnings if "is cut off: its network interface" in line]
     for container, only_recorded, _ in excuses.mismatches(state):
         started = datetime.fromisoformat(container.details["State"]["StartedAt"])
         has_exited = any(time > max(started, excuses.round_start) for time in exits[container.id])

@@ -339,9 +339,11 @@ def names(context):
     """On every host, weaveDNS has exactly the A and AAAA records of the running containers."""
     addresses = {container.name: container.addresses for container in context.snapshot.containers}
     in_use = [address for own in addresses.values() for address in own]
+    for service in context.snapshot.services:
+        in_use += snapshot.virtual_ips(service)
     for state in context.snapshot.hosts:
         dns = state.report["dns"]
-        # This also covers swarm tasks, whose names are not queried.
+        # This also covers swarm tasks and virtual IPs, whose names are not queried.
         listed = {ip_address(entry["address"]) for entry in dns["entries"]}
         yield from _compare(f"DNS records on {state.host}", listed, [], optional=in_use)
         if dns["listening"] is None:
@@ -538,6 +540,8 @@ def no_warnings(context):
         expected += ["which matches no container", "only on ports that it does not use"]
         # Both the sender and the receiver abridge a long list, which this loop reads in full on its host.
         expected.append("there are more warnings ")
+        # This follows the first warnings of its code, which are checked.
+        expected.append("the same kind of problem also affects ")
         containers = [c for host in context.snapshot.hosts for c in host.containers]
         if any(c.name in PUBLISHED_PORTS and not c.docker_addresses for c in containers):
             expected.append("it is on no Weave Net network")

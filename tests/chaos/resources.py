@@ -26,7 +26,7 @@ MAX_DESCRIPTOR_GROWTH = 40
 # TCP and a raw socket (crates/dns/src/intercept/redirect.rs).
 DESCRIPTORS_PER_CONTAINER = 4
 # And these for each gateway: the namespace, an nftables socket, an rtnetlink socket with the four
-# descriptors of its runtime (crates/linux/src/netlink.rs), and the TAP device of the transit segment.
+# descriptors of its runtime (crates/linux/src/netlink.rs), and the tap of the transit segment.
 DESCRIPTORS_PER_GATEWAY = 8
 # Seconds between two samples of the memory trend.
 TREND_INTERVAL = 10

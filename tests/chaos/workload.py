@@ -43,10 +43,12 @@ UNAVAILABLE = (
 # The client's errors if dockerd has exited.
 LOST_ENGINE = re.compile(r"error during connect|unexpected EOF")
 # Docker's errors if it cannot reach the plugin, and the driver's for Docker's retry in that case
-# (tests/findings/docker_repeats_a_plugin_call_without_its_contents.sh).
+# (tests/findings/docker_repeats_a_plugin_call_without_its_contents.sh). A paused daemon
+# finds that its own deadline for the call has passed.
 LOST_PLUGIN = re.compile(
     r'Post "http://[^"]*/(Network|Ipam)Driver\.\w+"|plugin \S+ (found but disabled|not found)'
     r"|Docker retried this call with an empty body"
+    r"|weave: (Network|Ipam)Driver\.\w+: timed out after"
 )
 
 

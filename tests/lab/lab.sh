@@ -137,7 +137,8 @@ each() { # runs "$@ N" for all hosts at once, fails if one fails
 switch_up() {
   ip netns add "$SWITCH"
   ip -n "$SWITCH" link set lo up
-  ip -n "$SWITCH" link add br0 type bridge mcast_snooping 0
+  # A bridge otherwise takes the lowest MAC address of its ports, which changes when a host is off.
+  ip -n "$SWITCH" link add br0 address 02:00:c0:a8:4d:fe type bridge mcast_snooping 0
   ip -n "$SWITCH" link set br0 mtu "${LAB_MTU:-1500}" up
   ip -n "$SWITCH" addr add $SWITCH_ADDRESS/24 dev br0
 }
@@ -427,7 +428,9 @@ version: 0.1
 storage: {filesystem: {rootdirectory: /var/lib/registry}}
 http: {addr: ":5000"}
 YAML
-  (exec setsid nsenter -t "$(pid_of 1)" -m -u -n -p -- docker-registry serve /run/registry.yml) </dev/null >"$RUN/registry.log" 2>&1 9>&- &
+  # A case may have hidden /usr/local on the host, so the program is passed as an open file.
+  (exec setsid nsenter -t "$(pid_of 1)" -m -u -n -p -- /proc/self/fd/3 serve /run/registry.yml) \
+    3<"$(command -v docker-registry)" </dev/null >"$RUN/registry.log" 2>&1 9>&- &
   until on 1 curl -sf http://127.0.0.1:5000/v2/ >/dev/null; do
     kill -0 $! 2>/dev/null || fail "the registry exited: $(tail -n 3 "$RUN/registry.log")"
     pause 0.02

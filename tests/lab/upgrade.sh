@@ -40,7 +40,7 @@ export FROM_BINARY
 # Only the hosts of 766e36a1 must be upgraded together. Its version number is that of later builds,
 # but its manual lacks the codes of the warnings.
 if "$FROM_BINARY" help host-isolated >/dev/null 2>&1; then
-  parts=('rolling swarm secret-password' open_mesh 'rolling standalone secret-password' unnoticed chosen_network reservations)
+  parts=('rolling swarm secret-password' open_mesh 'rolling standalone secret-password' unnoticed chosen_network reservations name_owners)
 else
   parts=('together swarm' 'together standalone' open_mesh chosen_network reservations)
 fi

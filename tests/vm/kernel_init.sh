@@ -25,8 +25,6 @@ mkdir /host/run/shared /host/run/host
 mount -o bind /host /host/run/host
 mount -t 9p -o $options,cache=mmap shared /host/run/shared
 
-# Without udev, nothing else creates /dev/net/tun.
-modprobe tun
 ip link set lo up
 
 echo "==== Linux $(uname -r)"

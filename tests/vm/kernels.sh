@@ -12,7 +12,8 @@ declare -A SUITES=([5.10]=bullseye [6.1]=bookworm [6.12]=trixie)
 # The tests whose outcome depends on the kernel's version. A unit test's name starts with its crate.
 FILTERS=(
   policy::tests:: policy::confinement:: firewall:: linux::nftables:: linux::conntrack:: linux::route:: datapath::host::resolution::
-  services::sandbox:: services::support:: services::reconciler:: pruning:: dns::intercept:: gateway::
+  services::sandbox:: services::support:: services::reconciler:: pruning:: dns::intercept:: gateway:: tunnel::io::tap_reader::
+  tunnel_netns::every_kind_of_frame tunnel_netns::vlan_tagged
 )
 # The modules that the guest can load: those for networking and 9P, and their dependencies.
 MODULES='/kernel/(net/(802|8021q|9p|bridge|ipv4|ipv6|llc|netfilter|sched)/|lib/(lib)?crc|crypto/crc'

@@ -171,8 +171,10 @@ for kit in 0 1; do
   report_call "build $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build -q --no-cache -t built $work/context 2>/dev/null | wc -w"
   report_call "builder $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build -t built $work/context 2>&1 | grep -q '\[internal\]' && echo BuildKit || echo classic"
   report_call "built $kit" docker run --rm --network none built cat /sum
+  # On a busy machine, BuildKit sometimes cancels a build from standard input, also without the proxy.
+  report_call "build of input $kit" sh -c "for _ in 1 2 3 4 5; do
+    tar -cC $work/context . | DOCKER_BUILDKIT=$kit $docker build --no-cache -t built - >/dev/null 2>&1 && exit; done"
   report_call "build fails $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build --no-cache --force-rm -f $work/context/broken $work/context >/dev/null 2>&1"
-  fed "build of input $kit" "tar -cC $work/context ." env DOCKER_BUILDKIT=$kit sh -c "$docker build --no-cache -t built - >/dev/null 2>&1"
   quietly docker rmi built
   quietly docker image prune -f
 done

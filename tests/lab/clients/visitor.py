@@ -2,6 +2,9 @@
 
 visitor.py STOP HOST TIMEOUT ADDRESS...
 
+The variable INTERVAL selects another interval, in seconds. CERTIFICATE selects HTTPS, and names the
+file of the certificate to expect.
+
 Takes the addresses in turn, and does not wait for a response before the next request. Prints the time
 at which each request began, and then `ok` and the response, or else the error.
 """
@@ -9,17 +12,24 @@ at which each request began, and then `ok` and the response, or else the error.
 import http.client
 import itertools
 import os
+import ssl
 import sys
 import threading
 import time
 
-INTERVAL = 0.05
+INTERVAL = float(os.environ.get("INTERVAL", "0.05"))
+CERTIFICATE = os.environ.get("CERTIFICATE")
+TLS = ssl.create_default_context(cafile=CERTIFICATE) if CERTIFICATE else None
 
 
 def request(host, timeout, address):
     began = time.time()
     try:
         connection = http.client.HTTPConnection(address, timeout=timeout)
+        if TLS:
+            connection.port = http.client.HTTPS_PORT
+            connection.connect()
+            connection.sock = TLS.wrap_socket(connection.sock, server_hostname=host)
         connection.request("GET", "/", headers={"Host": host})
         response = connection.getresponse()
         body = response.read().decode().strip()

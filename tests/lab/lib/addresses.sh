@@ -77,3 +77,6 @@ call() { # N METHOD JSON
 
 # The plugin's supervisor restarts a daemon that has crashed.
 daemon_responds() { status "$1" >/dev/null; }
+
+# Prints the directory that is /var/lib on host N, even while that is off.
+disk_of() { echo "${WEAVE_LAB_STATE:-/var/lib/weave-lab}/$LAB/host$1/lib"; } # N

@@ -248,6 +248,9 @@ run() { # N NAME NETWORK [ARGS...]: a long-running container
   d "$1" run -d --name "$2" --network "$3" "${@:4}" lab >/dev/null
 }
 
+# Like run, for retrying: a container that has failed to start keeps its name.
+run_anew() { d "$1" rm -f "$2" >/dev/null 2>&1 || true; run "$@"; }
+
 # Adds `--runtime slow` to host N, which delays container starts by SECONDS.
 slow_runtime() { # N SECONDS
   add_slow_runtime "$1" "$2" create runc
@@ -562,33 +565,38 @@ no_veths_left() { # N
 # Checks only ports, since bridges remain as long as their networks exist.
 no_ports_left() { omits '^vp' links_in_weave_namespace "$1"; } # N
 
-# Only a worker's own engine deletes a swarm's network there, as it stops or removes a task. The
-# network's devices must stay for as long as it has not done so.
+# Only a node's own engine deletes a swarm's network there, as it stops or removes a task, and it
+# never retries. `docker network rm` does not, even on that manager (moby, `deleteNetwork` in
+# network_routes.go). The network's devices must stay for as long as the engine has it.
 assert_no_links_left() { # N
   local leaked
   # The subshell keeps a timeout from ending the case.
   if (wait_for 5 no_links_left "$1") 2>/dev/null; then return; fi
 
   leaked=$(leaked_links "$1")
-  [[ -z $leaked ]] || fail "links left on host$1: $(xargs <<<"$leaked")"
+  [[ -z $leaked ]] ||
+    fail "links left on host$1: $(xargs <<<"$leaked"); its engine lists: $(d "$1" network ls --format '{{.Name}}' | xargs)"
   echo "skipped: the check for devices of these networks, which the engine of host$1 still has:" \
-    "$(worker_networks "$1" | xargs)"
+    "$(retained_networks "$1" | xargs)"
 }
 
-# Prints the IDs of the plugin's swarm networks. A manager would list those of all nodes.
-worker_networks() { # N
-  [[ $(d "$1" info -f '{{.Swarm.ControlAvailable}}') == false ]] || return 0
+is_swarm_manager() { [[ $(d "$1" info -f '{{.Swarm.ControlAvailable}}' 2>/dev/null) == true ]]; } # N
+
+# Prints the IDs of the plugin's swarm networks that a node's engine still has. A manager also lists
+# those of all other nodes, unless residue_check has removed them through host1.
+retained_networks() { # N
+  if is_swarm_manager "$1" && ! is_swarm_manager 1; then return; fi
   d "$1" network ls -q --no-trunc -f "driver=$PLUGIN" -f scope=swarm
 }
 
-# Prints all links but the bridges and tunnel devices of the worker's networks. Their names end like
+# Prints all links but the bridges and tunnel devices of the retained networks. Their names end like
 # that of the bridge, whose alias has the network's ID.
 leaked_links() { # N
   local id tag links
   links=$(links_in_weave_namespace "$1") || return 1
-  for id in $(worker_networks "$1"); do
+  for id in $(retained_networks "$1"); do
     tag=$(on "$1" ip -n weave -o link show | sed -n "s/^[0-9]*: br-\([^:]*\):.* swarm:$id .*/\1/p")
-    links=$(sed -E "/^(br|v[txy])-$tag(@|\$)/d" <<<"$links")
+    links=$(sed -E "/^(br|v[uxy])-${tag}p?(@|\$)/d" <<<"$links")
   done
   echo "$links"
 }
@@ -604,19 +612,20 @@ clean_host() { # N: no containers, no networks of ours
 }
 
 # Removes the plugin's networks. Each attempt lists them again, because a plugin that has just
-# started creates and removes a temporary network.
+# started creates and removes a temporary network. A retained one stays listed, but is not found.
 remove_networks() { # N [FILTERS...]
-  local ids
+  local ids errors
   ids=$(d "$1" network ls -q -f "driver=$PLUGIN" "${@:2}") || return 1
-  [[ -z $ids ]] || d "$1" network rm $ids >/dev/null
+  if [[ -z $ids ]] || errors=$(d "$1" network rm $ids 2>&1 >/dev/null); then return; fi
+  ! grep -vE 'network [^ ]+ not found$|No such network|^exit status' <<<"$errors" >&2
 }
 
 residue_check() {
-  local number services='' is_manager engines=()
+  local number services='' is_manager=false engines=()
   for number in $(host_numbers); do
     ! on "$number" curl -sf --unix-socket /run/docker.sock http://docker/_ping >/dev/null 2>&1 || engines+=("$number")
   done
-  is_manager=$(d 1 info -f '{{.Swarm.ControlAvailable}}' 2>/dev/null) || true
+  if is_swarm_manager 1; then is_manager=true; fi
   if [[ $is_manager == true ]]; then
     services=$(d 1 service ls -q)
     [[ -z $services ]] || d 1 service rm $services >/dev/null

@@ -105,7 +105,7 @@ launch_down() {
 # Asserts that all threads of a process have `no_new_privs`, and the capabilities that
 # docs/reference/settings.md lists.
 assert_restricted() { # N PID
-  local kept=00000000082c340b actual
+  local kept=00000000002c340b actual
   # A thread may exit meanwhile.
   actual=$(on "$1" sh -c "grep -hsE '^(Cap(Prm|Eff|Bnd)|NoNewPrivs)' /proc/$2/task/*/status | sort -u" | xargs)
   assert_eq "$actual" "CapBnd: $kept CapEff: $kept CapPrm: $kept NoNewPrivs: 1" "the privileges of process $2"

@@ -5,8 +5,12 @@
 document=$REPO/docs/guides/production.md
 
 # Unpacks Debian's PostgreSQL, Python and psycopg once, and prints the directory.
-debian_root() {
+debian_root() (
   local root=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}/production applet
+  # Two cases may need it at the same time.
+  mkdir -p "${root%/*}"
+  exec 9>"$root.lock"
+  flock 9
   if [[ ! -e $root/complete ]]; then
     "$LIB/../host/unpack.sh" --dependencies bookworm "$root" postgresql-15 python3 python3-psycopg util-linux busybox-static >&2
     # Only PostgreSQL's optional compiler needs the largest libraries.
@@ -37,7 +41,7 @@ END
     touch "$root/complete"
   fi
   echo "$root"
-}
+)
 
 # Gives host N the images of the project `shop`.
 shop_images() { # N
@@ -91,3 +95,28 @@ typed_in_production() { # N COMMAND
   on "$1" bash -c "cd /run/examples/production; PATH='$BUNDLE/rootfs':\$PATH; $command"
 }
 readme_runner=typed_in_production readme_nodes='1 2 3'
+
+requests=$WORK/requests
+
+visit() { # TIMEOUT N...: starts to request the site from these hosts
+  local hosts=("${@:2}")
+  rm -f "$WORK/stop"
+  router python3 -S "$CLIENTS/visitor.py" "$WORK/stop" shop.example.com "$1" "${hosts[@]/#/$UNDERLAY.}" >"$requests" &
+  visitor=$!
+  trap 'touch "$WORK/stop"' EXIT
+  wait_for 5 grep -q ok "$requests"
+}
+leave() { touch "$WORK/stop"; wait $visitor; }
+
+assert_all_served() { # WHAT
+  pause $STABLE_SECONDS
+  leave
+  assert_empty awk '$2 != "ok" && ++lost <= 10' "$requests"
+  echo "figure: $1 lost none of $(wc -l <"$requests") requests"
+}
+
+# Succeeds if the latest responses are all of VERSION, and come from COUNT containers.
+serves_version() { # VERSION COUNT
+  tail -n 30 "$requests" | awk -v version="$1" -v count="$2" '$4 != version {other++} !seen[$6]++ {found++}
+    END {exit other || found != count}'
+}

@@ -6,6 +6,7 @@
 mode=$1 password=${2:-}
 . "$(dirname "$0")/common.sh"
 . "$(dirname "$0")/$mode.sh"
+. "$LIB/checksums.sh"
 
 # Between its installation and the launch, the new command talks to the previous daemon.
 assert_new_command_works() {
@@ -41,6 +42,16 @@ assert_pings_survived() { # UPGRADED-HOST
   done
 }
 
+# A new container may send large frames, which neither an older one nor an older host accepts.
+assert_new_container_reaches_old_ones() { # UPGRADED-HOST
+  local number
+  run "$1" recent "$CLIENT_NETWORK"
+  for number in 1 2 3; do
+    assert_intact "$1" recent "$number" "$(client_on "$number")" "$(client_address "$number")"
+  done
+  d "$1" rm -f recent >/dev/null
+}
+
 scenario 'the previous version'
 deploy "$password"
 assert_serves
@@ -64,6 +75,7 @@ for host in 1 2 3; do
   assert_eq "$(promises)" "$promised" 'identities, subnets and reservations'
   assert_eq "$(running_containers)" "$running" 'the running containers'
   assert_pings_survived $host
+  [[ -z $password || $host != 2 ]] || assert_new_container_reaches_old_ones $host
 done
 
 scenario 'a reboot of all hosts'

@@ -43,8 +43,9 @@ start_site() { # N
 
 upgrade() { upgrade_by_launch "$1"; } # N
 
+CLIENT_NETWORK=weave
 client_on() { echo "c$1"; } # N
-client_address() { address "$1" "c$1" weave; } # N
+client_address() { address "$1" "c$1" $CLIENT_NETWORK; } # N
 
 # Prints the processes and addresses of the containers that an upgrade must not disturb.
 running_containers() {

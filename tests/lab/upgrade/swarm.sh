@@ -36,7 +36,7 @@ deploy() { # [PASSWORD]
     wait_for 40 plugin_known_to_swarm "$number"
   done
 
-  ipam_network 1 web --subnet 10.90.0.0/24 --ip-range 10.90.0.128/25 -o "$CATALOG=traefik."
+  ipam_network 1 web --attachable --subnet 10.90.0.0/24 --ip-range 10.90.0.128/25 -o "$CATALOG=traefik."
   ipam_network 1 named --ipam-opt works.weave.network=named
   create_service probe --mode global --network named lab
   wait_for 60 has_running_tasks probe 3
@@ -65,8 +65,9 @@ upgrade() { # N
   assert_runs_its_program "$1"
 }
 
+CLIENT_NETWORK=web
 client_on() { task_container "$1" probe; } # N
-client_address() { address "$1" "$(client_on "$1")" web; } # N
+client_address() { address "$1" "$(client_on "$1")" $CLIENT_NETWORK; } # N
 
 # Prints the processes and addresses of the tasks that an upgrade must not disturb, and the virtual IPs.
 running_containers() {
@@ -103,12 +104,14 @@ lists_the_sites() { [[ $(listed "$1") =~ ^(site\.[^ ]+ ?){3}$ ]]; } # N
 
 # Asserts that names, virtual IPs, published ports, the catalog and policy work on all hosts.
 assert_serves() {
-  local number probe db
+  local number probe db sites
   assert_eq "$(address 2 "$(task_container 2 front)" web)" $FIXED_ADDRESS 'the fixed address'
   db=$(address 2 "$(task_container 2 db)" web)
+  sites=$(for number in 1 2 3; do address "$number" "$(task_container "$number" site)" web; done | sort)
   for number in 1 2 3; do
     probe=$(client_on "$number")
     wait_for 20 prints "$(vip site)" lookup "$number" "$probe" site
+    wait_for 20 prints "$sites" lookup "$number" "$probe" tasks.site
     wait_for 10 prints "203.0.113.$number" weave "$(next_host "$number")" dns-lookup "added$number"
     wait_for 30 has_answers "$number" "$probe" "$(vip site)" 40 3
     wait_for 20 prints front response_at "$number" 8080

@@ -63,26 +63,17 @@ wait_for 15 has_connections 1 1
 wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_eq "$(ring 1)" "$(ring 2)" ring
 
-# A separately bootstrapped ring connects. Both keep working, and report the conflict and its
-# remedy.
+# A separately bootstrapped ring connects. Its host joins the larger one, and keeps its address.
 plugin 3
 network 3 other --ipam-driver "$PLUGIN" --subnet 10.61.0.0/16
 run 3 c1 other
+former=$(ring 1)
+assert_ne "$(ring 3)" "$former" 'the two rings'
 weave 3 connect $UNDERLAY.1
 admit 1 3
-wait_for 15 conflicts_contain 3 "divided separately"
-for number in 1 3; do wait_for 15 conflicts_contain $number '`weave reset` on host3,'; done
-assert_contains "$(weave 1 status)" "divided separately"
+wait_for 20 prints "$former" ring 3
+for number in 1 2 3; do wait_for 30 no_conflicts $number; done
 run 1 c9 web
 run 3 c9 other
-assert_ne "$(ring 1)" "$(ring 3)" 'the two rings'
-
-# The remedy ends the conflict, and the host does not return to its former ring.
-d 3 rm -f c1 c9 >/dev/null
-d 3 network rm other >/dev/null
-weave 3 reset --yes --force >/dev/null
-plugin 3 WEAVE_PEERS=$UNDERLAY.1 EXTRA_ARGS=--ipalloc-init=observer
-admit 1 3
-wait_for 20 has_ring 3
-assert_eq "$(ring 3)" "$(ring 1)" ring
-for number in 1 2 3; do wait_for 30 no_conflicts $number; done
+network 1 other --ipam-driver "$PLUGIN" --subnet 10.61.0.0/16
+assert_refused 'on host host3' d 1 run --rm --network other --ip "$(address 3 c1 other)" lab true

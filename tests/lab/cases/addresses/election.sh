@@ -1,18 +1,17 @@
 #!/usr/bin/env bash
-# The ring is bootstrapped on the first request, even if that comes from an observer. The range can
-# be changed while no addresses are in use.
+# A lone voter bootstraps the ring as soon as an observer could outlive it. The range can be changed
+# while no addresses are in use.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
 lab_up 2
 lab plugin 1 install
+assert_empty ring 1
+assert_contains "$(weave 1 status ipam)" "idle:"
 lab plugin 2 install "EXTRA_ARGS=--ipalloc-init=observer" WEAVE_PEERS=$UNDERLAY.1
 admit 1 2
 wait_for 15 has_connections 2 1
-for number in 1 2; do
-  assert_empty ring $number
-  assert_contains "$(weave $number status ipam)" "idle:"
-done
+for number in 1 2; do wait_for 10 has_ring $number; done
 for number in 1 2; do network $number web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/16; done
 within 10 run 2 c2 web
 run 1 c1 web

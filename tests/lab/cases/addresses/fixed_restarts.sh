@@ -62,7 +62,7 @@ scenario 'a predecessor that never stops does not keep the network blocked'
 has_failed() { lab log 1 | grep "fatal task error.*used by container $stuck" | sed -n "$1p" | matches .; } # TIMES
 attempts=0 redeploy 2 1
 assert_starts_at_first_attempt 2
-stuck=$(d 2 ps --filter name=dns --format '{{.Names}}')
+stuck=$(d 2 ps --filter name=^dns --format '{{.Names}}')
 schedule_on 1
 lab dockerd 2 kill9
 wait_for 120 has_failed 3

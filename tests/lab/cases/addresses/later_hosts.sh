@@ -18,13 +18,13 @@ mesh_ready 4
 for number in 1 2 3 4; do wait_for 15 starts $number; done
 
 scenario 'removed networks'
-before=$(ring_subnets 2)
+before=$(ring_subnets 3)
 for job in job{1..3}; do
   network 3 $job --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=$job
   d 3 run --rm --network $job lab true
-  d 3 network rm $job >/dev/null
 done
-wait_for 10 prints $((before + 3)) ring_subnets 2
+wait_for 10 prints $((before + 3)) ring_subnets 3
+d 3 network rm job{1..3} >/dev/null
 for number in 1 2 3 4; do wait_for 200 prints "$before" ring_subnets $number; done
 
 for first in 2 1; do

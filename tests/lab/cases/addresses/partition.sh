@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# A partitioned host keeps allocating from its own ranges. A host without ranges obtains one from a
-# peer, or reports the unreachable owner. A leaving host transfers its ranges.
+# A partitioned host keeps allocating from its own ranges. A host that joins later obtains ranges from a
+# peer, and reports an unreachable owner. A leaving host transfers its ranges.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
-# Two hosts bootstrap the ring. The third joins later and owns no range.
+# Two hosts bootstrap the ring. The third joins later.
 lab_up 3
 lab plugin 1 install "WEAVE_PEERS=$(peer_list 2)"
 lab plugin 2 install "WEAVE_PEERS=$(peer_list 2)"
@@ -14,13 +14,12 @@ lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)"
 admit 1 3
 mesh_ready 3
 wait_for 10 has_ring 3
-assert_eq "$(owned 3 3)" 0 "addresses of a host that joined later"
 assert_eq "$(ring 3)" "$(ring 1)" ring
 
-# A range is transferred before Docker times out.
+# It gets a share before it needs one.
+wait_for 30 owns_something 3 3
 ipam_network 3 web --subnet 10.33.0.0/16
 within 3 run 3 c3 web
-owns_something 3 3 || fail "no range was transferred"
 run 1 c1 web
 wait_for 5 reaches 1 c1 "$(address 3 c3 web)"
 

@@ -19,6 +19,15 @@ replica=$(app 3 shop)
 wait_for 10 is_served_by shop "$shop" "$replica"
 has_no_warning 1 catalog-conflict 'the same name in the catalog' || fail 'replicas count as a collision'
 
+scenario 'a second project cannot take a router from the first'
+site 3 copy shop --label com.docker.compose.project=staging --label com.docker.compose.service=app \
+  --label 'traefik.http.routers.shop.rule=Host(`staging.example.com`)'
+wait_for 10 has_warning 1 catalog-conflict 'already defines traefik.http.routers.shop'
+assert_refused 'copy on host3' weave 1 status --check
+stays $STABLE_SECONDS is_served_by shop "$shop" "$replica"
+d 3 rm -f copy >/dev/null
+wait_for 10 has_no_warning 1 catalog-conflict 'already defines'
+
 scenario 'a rolling replacement loses no request'
 steady_start shop
 replace() { # N OLD NEW OTHER

@@ -57,9 +57,6 @@ start_helper socat -u UDP6-RECV:6783 /dev/null
 wait_for 10 eval 'on 1 ss -Hlun | matches :6783'
 assert_exit 1 'another program uses UDP port 6783' launch 1 --password=second-password
 stop_helper
-on 1 mount -t tmpfs -o ro tmpfs /dev/net
-assert_exit 1 'cannot open /dev/net/tun' launch 1 --password=second-password
-on 1 umount /dev/net
 
 launch 1 --port 7000 --password=second-password --mtu=1300 >/dev/null
 

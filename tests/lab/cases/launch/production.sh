@@ -5,31 +5,6 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"
 
-requests=$WORK/requests
-
-visit() { # TIMEOUT N...: starts to request the site from these hosts
-  local hosts=("${@:2}")
-  rm -f "$WORK/stop"
-  router python3 -S "$CLIENTS/visitor.py" "$WORK/stop" shop.example.com "$1" "${hosts[@]/#/$UNDERLAY.}" >"$requests" &
-  visitor=$!
-  trap 'touch "$WORK/stop"' EXIT
-  wait_for 5 grep -q ok "$requests"
-}
-leave() { touch "$WORK/stop"; wait $visitor; }
-
-assert_all_served() { # WHAT
-  pause $STABLE_SECONDS
-  leave
-  assert_empty awk '$2 != "ok" && ++lost <= 10' "$requests"
-  echo "figure: $1 lost none of $(wc -l <"$requests") requests"
-}
-
-# Succeeds if the latest responses are all of VERSION, and come from COUNT containers.
-is_served_by() { # VERSION COUNT
-  tail -n 30 "$requests" | awk -v version="$1" -v count="$2" '$4 != version {other++} !seen[$6]++ {found++}
-    END {exit other || found != count}'
-}
-
 query() { on 1 curl -sf --max-time 10 "http://127.0.0.1:9090/api/v1/$1"; } # PATH
 targets() {
   query targets | jq -r '[.data.activeTargets[] | "\(.labels.job):\(.health)"] | group_by(.) | map("\(length) \(.[0])") | join(", ")'
@@ -66,15 +41,15 @@ scenario 'a deployment with two replicas'
 visit 60 1 2 3
 readme_follow 'Deploy a new version' >/dev/null
 readme_only_host=3 readme_follow 'Deploy a new version' >/dev/null
-wait_for 10 is_served_by 2 2
+wait_for 10 serves_version 2 2
 assert_all_served 'a deployment with two replicas'
 
 scenario 'a host is added, and another is retired'
 visit 60 1 2
 readme_follow 'Add a host' >/dev/null
-wait_for 10 is_served_by 2 3
+wait_for 10 serves_version 2 3
 readme_follow 'Retire a host' >/dev/null
-wait_for 10 is_served_by 2 2
+wait_for 10 serves_version 2 2
 assert_all_served 'adding and retiring a host'
 assert_healthy 1 2 4
 wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' targets
@@ -82,7 +57,7 @@ wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' targets
 scenario "a replica's host is cut off"
 visit 2 1 2
 router ip link set host4 nomaster
-wait_for 20 is_served_by 2 1
+wait_for 20 serves_version 2 1
 wait_for 90 has_alert 'WeaveOutage host-unreachable'
 leave
 awk '$2 != "ok" {lost++; if (!first || $1 < first) first = $1; if ($1 > last) last = $1}
@@ -92,7 +67,7 @@ scenario 'a deployment with one replica'
 visit 60 1 2
 sed 's/shop:2/shop:3/; s/VERSION=2/VERSION=3/' "$document" >"$WORK/guide.md"
 document=$WORK/guide.md readme_follow 'Deploy a new version' >/dev/null
-wait_for 10 is_served_by 3 1
+wait_for 10 serves_version 3 1
 assert_all_served 'a deployment with one replica'
 
 scenario 'the database moves with its data'

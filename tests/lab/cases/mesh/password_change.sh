@@ -27,10 +27,10 @@ wait_for 15 has_connections 3 0
 wait_for 15 has_connections 1 1
 wait_for 10 reaches_not 3 c3 10.40.1.10
 assert_isolated 3 c3 1 c1 10.40.1.10
-wait_for 10 status_shows 1 'their password differs from this one'
-assert_exit 1 'outage: these hosts are shut out' weave 1 status --check
+wait_for 10 status_shows 1 'its password differs from this one'
+assert_exit 1 'is shut out, because its password differs' weave 1 status --check
 change_settings 3 new
-wait_for 10 status_omits 1 'their password differs'
+wait_for 10 status_omits 1 'its password differs'
 
 echo 'with one command, and without a restart'
 daemons=$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)

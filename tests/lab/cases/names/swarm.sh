@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Swarm networks are left to Docker, except for reverse names. Once the weaveDNS server is enabled, it works
-# alongside Docker's embedded DNS, and both resolve tasks and attached containers on all hosts.
+# On a swarm network, a task has its reverse name before it is healthy. Once the weaveDNS server is enabled, it
+# resolves tasks and attached containers on all hosts too.
 . "$(dirname "$0")/../../lib/names.sh"
 
 swarm_up 2
@@ -10,7 +10,6 @@ network 1 web --attachable
 run 1 c1 web
 run 2 c2 web
 wait_for 5 prints "$(address 1 c1 web)" resolves 2 c2 c1
-assert_eq "$(report 2 | jq '[.dns.counters.by_type[][]] | add // 0')" 0 'queries that have reached the daemon'
 
 # Docker has no name for a task until it is healthy.
 d 1 service create -d --no-resolve-image --name early --network web --constraint node.hostname==host1 \
@@ -40,15 +39,16 @@ wait_for 3 prints "$one" resolves 2 asker c1.weave.local
 wait_for 5 prints "$one" resolves 2 asker c1
 reaches 2 asker "$one"
 
-# Docker's DNS resolves a service's virtual IP. Both servers resolve its tasks.
+# A service resolves to its virtual IP, and the server also knows its tasks.
 d 1 service create -d --no-resolve-image --name shop --network web --mode global lab >/dev/null
 wait_for 60 has_running_tasks shop 2
 tasks() { lookup 2 asker tasks.shop | paste -sd' '; }
 wait_for 10 eval '[[ $(tasks | wc -w) == 2 ]]'
 vip=$(d 1 service inspect -f '{{range .Endpoint.VirtualIPs}}{{.Addr}} {{end}}' shop | cut -d/ -f1)
-assert_eq "$(resolves 2 asker shop)" "$vip" "the service in Docker's DNS"
+assert_eq "$(resolves 2 asker shop)" "$vip" 'the address of the service'
 task=$(d 1 inspect -f '{{.Name}}' "$(task_container 1 shop)")
-assert_contains "$(tasks)" "$(address 1 "$(task_container 1 shop)" web)"
+# While neither task is ready, both are listed, and then for a moment only the one that is first.
+wait_for 10 eval "tasks | matches -wF $(address 1 "$(task_container 1 shop)" web)"
 wait_for 5 prints "NOERROR $(address 1 "$(task_container 1 shop)" web)" dns_query_in 2 asker "${task#/}.weave.local"
 d 1 service rm shop >/dev/null
 wait_for 20 prints NXDOMAIN dns_query_in 2 asker "${task#/}.weave.local"

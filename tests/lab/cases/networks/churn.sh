@@ -17,7 +17,7 @@ done
 for pid in "${pids[@]}"; do wait "$pid" || fail "docker run failed"; done
 all_reach_all "1:c1:$(address 1 c1 web)" "2:c2:$(address 2 c2 web)" "3:c3:$(address 3 c3 web)"
 # Only the remaining container's veth should be left.
-has_one_veth() { [[ $(on "$1" ip -n weave -o link show type veth | wc -l) == 1 ]]; }
+has_one_veth() { [[ $(links_in_weave_namespace "$1" | grep -c '^vp') == 1 ]]; }
 for number in 1 2 3; do wait_for 5 has_one_veth $number; done
 # Create and remove networks too.
 for round in {1..5}; do

@@ -79,4 +79,6 @@ for number in 3 1; do wait_for 200 omits . growth $number; done
 scenario 'a container that stays is noticed'
 run 3 stays app
 assert_contains "$(growth 3)" links
+# Without the driver, Docker would take over a minute to remove each network.
+for number in 1 2 3; do clean_host $number; done
 launch_down

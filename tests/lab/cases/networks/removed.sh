@@ -22,7 +22,7 @@ assert_contains "$(address 1 cidr weave-10.2.1.0-24)" 10.2.1.
 reaches 1 cidr 10.32.0.77
 
 scenario "a user's own network is not recreated"
-wait_for 20 has_warning 1 network-removed "network was removed: user; recreate own with the driver $PLUGIN"
+wait_for 20 has_warning 1 network-removed "user cannot start because its network was removed; recreate own with the driver $PLUGIN"
 network 1 own --subnet 10.7.0.0/16
 wait_for 20 has_warning 1 network-removed 'run `docker network connect own user`'
 d 1 network connect --alias sql own user
@@ -58,7 +58,7 @@ wait_for 20 is_pruned
 pause 2
 touch "$WORK/volume/release"
 wait_for 20 d 1 network inspect weave-10.2.2.0-24
-wait_for 20 has_warning 1 network-removed "network was removed: exiting; recreate brief"
+wait_for 20 has_warning 1 network-removed "exiting cannot start because its network was removed; recreate brief"
 d 1 rm exiting >/dev/null
 d 1 volume rm slow >/dev/null
 on 1 pkill -f slow_volume.py
@@ -83,7 +83,7 @@ wait_for 20 remembers second
 d 1 run --name job --restart on-failure --net first lab echo ran >/dev/null
 d 1 network connect second job
 d 1 network rm second >/dev/null
-wait_for 20 has_warning 1 network-removed "removed: job; recreate second with the driver $PLUGIN"
+wait_for 20 has_warning 1 network-removed "job cannot start because its network was removed; recreate second with the driver $PLUGIN"
 wait_for 20 d 1 network rm first
 assert_refused "not found" d 1 start job
 network 1 first --subnet 10.8.1.0/24
@@ -107,7 +107,7 @@ remedy='`docker restart cidr fixed user`'
 assert_contains "$(weave 1 reset --yes 2>&1)" "$remedy"
 assert_refused "$remedy" weave 1 status
 launch 1 >/dev/null
-wait_for 20 has_warning 1 container-cut-off "$remedy"
+for name in cidr fixed user; do wait_for 20 has_warning 1 container-cut-off "\`docker restart $name\`"; done
 d 1 restart -t 0 cidr fixed user >/dev/null
 wait_for 20 has_no_warning 1 container-cut-off "cut off"
 reaches 1 cidr 10.32.0.77

@@ -60,5 +60,12 @@ assert_exit 0 'they have endpoints' weave 2 uninstall
 launch 2 >/dev/null
 wait_for 30 reaches_c2
 
+scenario 'the devices of containers that have ended without the plugin are not in use'
+assert_exit 0 'they have endpoints' weave 3 uninstall
+on 3 kill -9 "$(d 3 inspect -f '{{.State.Pid}}' c3)"
+has_no_devices() { weave 3 uninstall && on 3 test ! -e /run/netns/weave; }
+wait_for 90 has_no_devices
+launch 3 >/dev/null
+
 launch_down
 for number in 1 2 3; do on $number test ! -e /run/netns/weave; done

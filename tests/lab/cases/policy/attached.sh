@@ -49,8 +49,26 @@ wait_for 5 has_gaps ''
 d 1 network connect mislabelled db
 wait_for 5 has_gaps db
 assert_contains "$(weave 1 status)" 'partly on 1; gaps at db'
+assert_contains "$(weave 1 launch --dry-run 2>&1)" 'container db will be refused at its next start: cannot enforce'
 d 1 network disconnect mislabelled db
 wait_for 5 has_gaps ''
+
+# Whichever network Docker connects first, a container that would be open on one does not start.
+for networks in 'weave mislabelled' 'mislabelled weave'; do
+  read -r first second <<<"$networks"
+  d 1 create --name open --network "$first" --label "$ALLOW=friend" lab >/dev/null
+  d 1 network connect "$second" open
+  assert_refused 'also on the bridge network mislabelled' d 1 start open
+  assert_refused 'also on the bridge network mislabelled' d 1 start open
+  d 1 rm open >/dev/null
+done
+d 1 create --name accepted --network weave --label "$ALLOW=friend" --label works.weave.trusted=true lab >/dev/null
+d 1 network connect mislabelled accepted
+d 1 start accepted >/dev/null
+wait_for 5 has_gaps accepted
+wait_for 5 has_no_warning 1 policy-gap 'partly protects'
+d 1 rm -f accepted >/dev/null
+
 run 1 published weave --label "$ALLOW=friend" -p 8080:80
 wait_for 5 has_gaps published
 run 1 sidecar container:db --label "$ALLOW=none"

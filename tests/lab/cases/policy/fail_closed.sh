@@ -67,6 +67,9 @@ assert_denied 2 friend tcp 10.41.0.10 81
 
 # The same network without the option.
 network 1 closed --subnet 10.41.0.0/16
+assert_refused "recreate it with -o '$ALLOW=friend:80'" d 1 run --rm --network closed lab true
+d 1 network rm closed >/dev/null
+network 1 closed --subnet 10.41.0.0/16 -o "$ALLOW=*"
 run 1 stray closed --ip 10.41.0.20
 wait_for 5 has_warning 1 policy-differs "the option $ALLOW of network closed"
 d 1 rm -f stray >/dev/null

@@ -22,7 +22,7 @@ wait_for 15 lists_port 1 '80/tcp web 1/1 host1 host2'
 assert_allowed 1 web tcp 10.50.1.10 80
 
 RENAME='s/(tproxy to 127.0.0.11):[0-9]+/\1:PORT/; s/(l4proto 25[34] @nh,160,32) 0x[0-9a-f]+/\1 PORTS/;'
-RENAME+='s/ct count over [0-9]+/ct count over LIMIT/; s/(numgen random mod) [0-9]{2,}/\1 BUCKETS/;'
+RENAME+='s/ct count over [0-9]+/ct count over LIMIT/; s/(numgen inc mod) [0-9]+/\1 BUCKETS/;'
 for name in db web; do
   endpoint=$(d 1 inspect -f '{{.NetworkSettings.Networks.shop.EndpointID}}' $name)
   RENAME+="s/vp${endpoint:0:12}/vp-$name/g;"

@@ -39,6 +39,7 @@ for name in proxy intruder; do service $name public 1 --constraint node.hostname
 wait_for 60 has_ready_tasks 2 backend 2
 wait_for 10 weave 2 trace proxy backend:80
 assert_exit 4 'nothing in the network option `proxy:80` matches' weave 2 trace intruder backend:80
+wait_for 20 eval '[[ $(weave 2 trace intruder backend:80 || true) == *"no response, as expected"* ]]'
 assert_denied 2 "$(task_container 2 intruder)" tcp "$(vip backend)" 80
 
 # A label on the service would leave its tasks open, so even a worker refuses them.

@@ -38,7 +38,9 @@ scenario 'the host with containers is an outage'
 wait_for 60 has_row 1 '.*host host2 has been unreachable.*services that are down: app2, attached.*'
 
 scenario 'the hosts without containers are not'
-wait_for 60 has_row 1 '.*hosts host[34], host[34] have been unreachable.*no service is affected.*'
+for number in 3 4; do
+  wait_for 60 has_row 1 ".*host host$number has been unreachable.*no service is affected.*"
+done
 
 for number in 2 3 4; do lab dockerd $number start; done
 launch_down

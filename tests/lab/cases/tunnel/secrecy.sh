@@ -58,7 +58,7 @@ wait_for 10 fetch
 wait $bulk || fail "bulk data: $(<"$WORK/iperf")"
 
 scenario 'a deleted tunnel device is recreated when the next container joins on another host'
-on 3 ip -n weave link delete "$(links_in_weave_namespace 3 | grep '^vt-')"
+on 3 ip -n weave link delete "$(links_in_weave_namespace 3 | grep -oP '^vu-[0-9a-f]{8}(?=@)')"
 reaches_not 1 c1 "${there[3]}"
 run 1 d1 secretnet
 wait_for 10 reaches 1 d1 "${there[3]}"

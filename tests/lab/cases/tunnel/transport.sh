@@ -58,7 +58,7 @@ changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
 }
 
 changes 8 tunnel 'no response on UDP 6784' block 1 6784
-assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
+assert_eq "$(device_of 1 "$mac")" vu "port of c2 on host1"
 wait_for 5 uses_transport 1 3 vxlan
 changes 15 tunnel 'traffic is relayed via' block 1 6783
 reaches 2 c2 "$(address 1 c1 web)"
@@ -71,7 +71,7 @@ assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
 
 # If only one direction is blocked, both hosts switch.
 changes 8 tunnel 'no response on UDP 6784' block_in 1 6784
-assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
+assert_eq "$(device_of 1 "$mac")" vu "port of c2 on host1"
 reaches 2 c2 "$(address 1 c1 web)"
 changes 15 vxlan 'both hosts trust the subnet' unblock 1
 # Host 3 still uses VXLAN.

@@ -1,0 +1,100 @@
+#!/usr/bin/env bash
+# Follows docs/guides/swarm.md on nodes that have nothing but the plugin, under an alias.
+# Long: it waits for the end of an outage that the daemon has inherited.
+export PLUGIN=weave:latest
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/launch.sh"
+. "$LIB/readme.sh"
+. "$LIB/registry.sh"
+
+document=$REPO/docs/guides/swarm.md
+WEAVE=/run/weave/bin/weave
+weave() { on "$1" timeout 60 $WEAVE "${@:2}"; }
+typed() { on "$1" bash -c "$2"; } # N COMMAND
+
+docker_log() { lab log "$1" | grep -F plugin= | grep -F -- "$2"; } # N TEXT
+is_logged_once() { [[ $(docker_log "$@" | wc -l) == 1 ]]; } # N TEXT
+
+lab_up 2
+swarm_make 2
+registry_up
+# As on Debian and Ubuntu.
+on 2 mount -o remount,noexec /run
+
+scenario 'a mistyped password is in the log, with a remedy that needs only Docker'
+SECRET=a-long-enough-password readme_only_host=1 readme_follow 'Install the plugin' >/dev/null
+SECRET=a-long-enough-pasword readme_only_host=2 readme_follow 'Install the plugin' >/dev/null
+wait_for 20 docker_log 2 'outage began (host-refused)'
+line=$(docker_log 2 'outage began (host-refused)')
+assert_contains "$line" 'the passwords differ'
+assert_contains "$line" "$WEAVE help host-refused"
+assert_omits launch echo "$line"
+assert_omits launch weave 2 status hosts
+remedy=$(warnings_with 2 host-refused | grep -o '`[^`]*docker plugin disable[^`]*' | sed -n '1s/`//p')
+typed 2 "SECRET=a-long-enough-password; $remedy" >/dev/null
+mesh_ready 2
+
+scenario 'the command needs no installation'
+assert_contains "$(readme_follow 'Check the status')" 'Hosts:  2'
+wait_for 40 plugin_known_to_swarm 2
+network 1 web --attachable
+run 2 client web
+run 1 server web
+wait_for 20 weave 2 trace client server
+
+scenario 'a setting changes'
+readme_only_host=1 readme_follow 'Change a setting' >/dev/null
+wait_for 10 prints '80 443' setting 1 WEAVE_PUBLISH_PORTS
+
+scenario 'the outage is logged once at its beginning and at its end, despite the restart'
+wait_for 50 docker_log 2 'outage ended (host-refused)'
+for event in began ended; do is_logged_once 2 "outage $event (host-refused)"; done
+
+scenario 'so is one that a task of the daemon has found'
+d 2 network create -d bridge hidden >/dev/null
+network 1 hidden
+for number in 1 2; do wait_for 20 docker_log $number 'outage began (network-hidden)'; done
+d 2 network rm hidden >/dev/null
+for number in 1 2; do
+  wait_for 30 docker_log $number 'outage ended (network-hidden)'
+  assert_eq "$(docker_log $number 'a local network has the same name' | wc -l)" 2 "lines about it on host$number"
+done
+
+scenario 'so is a firewall that isolates a new daemon'
+on 2 nft 'add table inet wall; add chain inet wall in { type filter hook input priority 0; }
+  add rule inet wall in tcp dport 6783 drop; add rule inet wall in tcp sport 6783 drop'
+kill_and_replace_daemon 2
+wait_for 30 docker_log 2 'outage began (host-isolated)'
+on 2 nft delete table inet wall
+wait_for 30 has_connections 2 1
+
+scenario 'an upgrade keeps the settings, and replaces the command'
+push_next_build
+readme_only_host=1 readme_follow 'Upgrade the plugin' >/dev/null
+wait_for 10 on 1 cmp $WEAVE "$NEXT_BUILD"
+mesh_ready 2
+assert_eq "$(setting 1 WEAVE_PUBLISH_PORTS)" '80 443'
+
+scenario '`weave stop` and `weave launch` know the alias'
+weave 2 stop
+prints false d 2 plugin inspect -f '{{.Enabled}}' weave
+assert_exit 3 'to start it, run: docker plugin enable' weave 2 status
+assert_exit 3 '`: client' weave 2 status
+d 2 plugin create spare "$WORK/next" >/dev/null
+assert_exit 1 'installed more than once' launch 2
+d 2 plugin enable weave >/dev/null
+launch 2 --nickname second >/dev/null
+d 2 plugin rm spare >/dev/null
+assert_eq "$(d 2 plugin ls --format '{{.Name}} {{.Enabled}}')" 'weave:latest true'
+mesh_ready 2
+assert_reachable_again 2 client "$(address 1 server web)"
+run 2 local weave
+
+scenario 'after a launch, remedies use it'
+weave 2 stop
+assert_exit 3 'to start it, run: weave launch' weave 2 status
+launch 2 >/dev/null
+prints null jq .unlaunched_plugin <(report 2)
+
+launch_down
+rm -rf "${WORK:?}/next"
