@@ -1,13 +1,16 @@
 #!/usr/bin/env bash
 # Measures what a host's own containers cost its daemon: the CPU time of starting and removing one
-# more, and the CPU time at rest. Each build has a real host with one peer, and they take turns.
+# more, and the CPU time at rest. It then compares commands, restarts and idling, Docker included,
+# on a small and a large host. Each build has a real host with one peer, and they take turns.
 # usage: density.sh BINARY [OTHER]    static `weave` binaries
 #   KINDS="bridge plain allow egress publish publish6 silent networks"   see KINDS in lib/density.py
 #   RESIDENTS="0 150"   numbers of containers of the same kind that keep running
 #   ROUNDS=5            each round starts and removes four containers
 #   REBOOT=1            also time a reboot with the published ports; 0 skips that
+#   LARGE="150 60"      the containers and networks of the large host; empty skips that comparison
+#   IDLE=600            the seconds for which the large host idles
 set -euo pipefail
-(($# > 0)) || { sed -n '2,8s/^# //p' "$0" >&2; exit 2; }
+(($# > 0)) || { sed -n '2,11s/^# //p' "$0" >&2; exit 2; }
 binaries=()
 for binary; do binaries+=("$(realpath "$binary")"); done
 cd "$(dirname "$0")/.."
@@ -34,3 +37,4 @@ for ((number = 1; number <= builds; number++)); do
 done
 
 python3 benches/lib/density.py "$builds"
+[[ -z ${LARGE-default} ]] || python3 benches/lib/interfaces.py "${binaries[@]}"

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Measures the failover, failure detection and restart times that the documentation states, on three real
-# engines, and fails if one is not met. Takes about 15 minutes, and needs an idle machine.
+# engines, and fails if one is not met. Takes about 30 minutes, and needs an idle machine.
 # usage: recovery.sh BINARY [OTHER]    static `weave` binaries; OTHER has no limits, and takes up to 25 minutes more
-#   ROUNDS=9    ONLY='failover promises pauses'; the further part `suspicions` takes three times MINUTES=10
+#   ROUNDS=9    ONLY='failover udp resets flapping promises pauses'; the further part `suspicions` takes three times MINUTES=10
 export LAB=${LAB:-recovery}
 . "$(dirname "$0")/../tests/lab/lib/hosts.sh"
 . "$REPO/benches/lib/compare.sh"
@@ -11,6 +11,7 @@ select_binary "$binary"
 . "$LIB/launch.sh"
 . "$LIB/services.sh"
 . "$REPO/benches/lib/failover.sh"
+. "$REPO/benches/lib/flows.sh"
 ROUNDS=${ROUNDS:-9}
 other=${2:+$(realpath -e "$2")}
 # The interval of ping_start.
@@ -138,7 +139,7 @@ new_name() {
   run 1 new web
   time_until "$(now_ms)" d 2 exec c2 getent hosts new
   d 1 rm -f new >/dev/null
-  wait_for 10 prints '' weave 2 dns-lookup new
+  wait_for 10 eval '! weave 2 dns-lookup new'
 }
 
 removed_host() {
@@ -158,5 +159,5 @@ pauses() {
 
 trap 'lab down' EXIT
 printf '%-44s %7s %7s\n' "$ROUNDS rounds, in ms" median worst
-for part in ${ONLY:-failover promises pauses}; do "$part"; done
+for part in ${ONLY:-failover udp resets flapping promises pauses}; do "$part"; done
 exit $failed

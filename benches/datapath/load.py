@@ -46,6 +46,7 @@ class Metric(Enum):
     SLOW_TCP = "TCP, Mb/s"
     CPU = "CPU s/GB"
     RTT = "RTT back to back, µs"
+    REQUEST_CPU = "daemons' CPU per request, µs"
     LOADED_RTT = "RTT beside a stream, µs"
     LOADED_RTT_P99 = "p99 beside a stream, µs"
     REQUESTS = "requests/s"
@@ -93,6 +94,14 @@ class Load:
     def round_trips(self):
         median, _, _ = self._requests(seconds=0.2)
         return {Metric.RTT: median}
+
+    def sparse_requests(self) -> dict:
+        if not self._pids:
+            return {}
+        self._echo_port()
+        before = self._daemon_cpu_seconds()
+        _, _, per_second = self._requests(seconds=1, interval=PROBE_INTERVAL)
+        return {Metric.REQUEST_CPU: (self._daemon_cpu_seconds() - before) / per_second * 1e6}
 
     def loaded_round_trips(self):
         with self._endless_stream():
@@ -277,6 +286,10 @@ class Load:
     def _discarded_datagrams(self):
         names, values = self._server.sh("grep ^Udp: /proc/net/snmp").splitlines()
         return int(dict(zip(names.split(), values.split()))["NoPorts"])
+
+    def _daemon_cpu_seconds(self) -> float:
+        """Reads the clock that clock_getcpuclockid(3) would return, which is finer than a tick."""
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self._pids)
 
     def _thread_cpu_seconds(self):
         threads = [thread for pid in self._pids for thread in Path(f"/proc/{pid}/task").iterdir()]

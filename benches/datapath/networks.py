@@ -116,8 +116,8 @@ def weave(lab, binary, encrypted=True, relayed=False):
     def add_container(host):
         address, endpoint = f"{PREFIX}.{next(lab.serials)}", secrets.token_hex(32)
         call(host, "CreateEndpoint", EndpointID=endpoint, Interface={"Address": f"{address}/24"})
-        interface = call(host, "Join", EndpointID=endpoint)["InterfaceName"]["SrcName"]
-        return host.add_container(interface, address)
+        joined = call(host, "Join", EndpointID=endpoint, SandboxKey=_store_container(host))
+        return host.add_container(joined["InterfaceName"]["SrcName"], address)
 
     def transports(host):
         command = f"WEAVE_HOST_ROOT={host.directory} {binary} report -f '{{{{json .transports}}}}'"
@@ -133,6 +133,19 @@ def weave(lab, binary, encrypted=True, relayed=False):
         add_container(host)
     _wait_for_transport(lab, transports, "tunnel" if encrypted else "vxlan")
     return Network(add_container, daemons)
+
+
+def _store_container(host):
+    """Writes the files that Docker has for a starting container, and returns its sandbox's path."""
+    container, sandbox = secrets.token_hex(32), secrets.token_hex(6)
+    host.sh(
+        f"""mkdir -p var/lib/docker/containers/{container} var/lib/docker/network/files
+        cd var/lib/docker
+        echo '{{"ID":"{container}","Name":"/{sandbox}"}}' >containers/{container}/config.v2.json
+        echo '{{"Runtime":"runc"}}' >containers/{container}/hostconfig.json
+        echo '{{"ID":"{sandbox}","Cid":"{container}"}}' >>network/files/local-kv.db"""
+    )
+    return f"/run/docker/netns/{sandbox}"
 
 
 def weave_plugin(lab):

@@ -85,9 +85,11 @@ SUITES = {
         "The hosts are idle, and the link passes GSO super-frames intact. TCP is one iperf3 "
         "stream, and CPU time is that of the whole machine. RTT is the median for one-byte "
         "requests over TCP, sent back to back or every 5 ms beside a stream. Redis has 50 clients. "
-        "Idle memory is the anonymous RSS of the larger daemon before any traffic.",
+        "The daemons' CPU time per request is for requests every 5 ms. Idle memory is the "
+        "anonymous RSS of the larger daemon before any traffic.",
         (
-            Goal(Metric.TCP, ENCRYPTED, AT_LEAST, 3, WIREGUARD_GO),
+            Goal(Metric.TCP, ENCRYPTED, AT_LEAST, 3.5, WIREGUARD_GO),
+            Goal(Metric.RTT, ENCRYPTED, AT_MOST, 1.5, OVERLAY),
             Goal(Metric.LOADED_RTT, ENCRYPTED, AT_MOST, 1 / 8, WIREGUARD_GO),
             Goal(Metric.TCP, CLEAR, AT_LEAST, 0.95, OVERLAY),
         ),
@@ -107,6 +109,7 @@ SUITES = {
         5,
         "The link carries individual packets, as a physical one does.",
         (
+            Goal(Metric.TCP, ENCRYPTED, AT_LEAST, 2.5, WIREGUARD_GO),
             Goal(Metric.TCP, CLEAR, AT_LEAST, 0.95, OVERLAY),
         ),
     ),
@@ -199,7 +202,8 @@ def scenarios(binary, other, peers):
     main = ENCRYPTED, OTHER, WIREGUARD_GO
     charted = BARE, ENCRYPTED, OTHER, *vpns
     stream = Load.throughput, Load.loaded_round_trips
-    applications = Load.idle_memory, *stream, Load.round_trips, Load.redis, Load.peak_memory
+    requests = Load.round_trips, Load.sparse_requests, Load.redis
+    applications = Load.idle_memory, *stream, *requests, Load.peak_memory
     return {
         "applications": rows(plain, [BARE, OVERLAY, CLEAR, *charted], *applications),
         "requests": rows(plain, [OVERLAY, CLEAR, OTHER_CLEAR], Load.request_rates),

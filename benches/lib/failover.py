@@ -2,7 +2,8 @@
 that failed began, in Unix milliseconds, and how many failed.
 
 TARGET is ADDRESS:PORT, or NAME:PORT to ask Docker's DNS server each time and use its first answer, or the path of a
-catalog's socket to use its containers in turn, as a proxy without a health check does.
+catalog's socket to use its containers in turn, as a proxy without a health check does. With udp:ADDRESS:PORT, it
+uses 16 flows with fixed source ports in turn.
 """
 import http.client
 import json
@@ -14,6 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 INTERVAL, TIMEOUT = 0.05, float(os.environ.get("TIMEOUT", "0.5"))
 stop_file, target = sys.argv[1:]
+flows = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(16)] if target.startswith("udp:") else []
+target = target.removeprefix("udp:")
 
 
 def look_up(name):
@@ -45,10 +48,19 @@ def destination(number):
     return host if host[0].isdigit() else look_up(host), int(port)
 
 
+def exchange(flow: socket.socket, address: tuple[str, int]) -> None:
+    flow.settimeout(TIMEOUT)
+    flow.sendto(b"?", address)
+    flow.recv(200)
+
+
 def attempt(number):
     begin = time.time()
     try:
-        socket.create_connection(destination(number), TIMEOUT).close()
+        if flows:
+            exchange(flows[number % len(flows)], destination(number))
+        else:
+            socket.create_connection(destination(number), TIMEOUT).close()
     except (OSError, ValueError, ZeroDivisionError):
         return begin
     return None

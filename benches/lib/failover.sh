@@ -4,6 +4,7 @@
 CATALOG_SOCKET=/run/weave/catalog/web/docker.sock
 SERVER=(lab socat 'TCP4-LISTEN:80,fork,reuseaddr,backlog=64' /dev/null)
 NETWORK=(--subnet 10.80.0.0/16 -o works.weave.catalog=site.)
+OVERLAY="name on Docker's overlay"
 # The container on host 1 from which each way in is tried, and its target.
 declare -A ways
 
@@ -32,8 +33,10 @@ swarm_replicas() { # SETTING...
   run 1 baseline overlay
   d 1 "${create[@]}" --name site --network web --container-label site.listed=true "${SERVER[@]}" >/dev/null
   d 1 "${create[@]}" --name plain --network overlay --endpoint-mode dnsrr "${SERVER[@]}" >/dev/null
+  d 1 "${create[@]}" --name direct --network web --endpoint-mode dnsrr "${SERVER[@]}" >/dev/null
   wait_for 60 has_running_tasks plain 2
-  ways=(['virtual IP']="client $(vip site):80" ["name on Docker's overlay"]='baseline plain:80')
+  wait_for 60 has_running_tasks direct 2
+  ways=(['virtual IP']="client $(vip site):80" [dnsrr]='client direct:80' ["$OVERLAY"]='baseline plain:80')
 }
 
 start_clients() {
@@ -56,12 +59,13 @@ stop_clients() {
 }
 
 # Prints for how long new connections fail after host 3 has gone silent.
-cut_rounds() { # TITLE LIMIT-MS
+cut_rounds() { # TITLE LIMIT-MS [CMD...]: CMD runs before each cut
   local round way cut last limit
   rm -f "$WORK"/samples\ *
   for ((round = 0; round < ROUNDS; round++)); do
     wait_for_preferred_transports
     start_clients
+    "${@:3}"
     pause "3.$((RANDOM % 10))"
     lab cut 3
     cut=$(now_ms)
@@ -78,7 +82,9 @@ cut_rounds() { # TITLE LIMIT-MS
 
   for way in "${!ways[@]}"; do
     limit=$2
-    [[ $way != *overlay ]] || limit=''
+    [[ $way != "$OVERLAY" ]] || limit=''
+    # A `dnsrr` name may take a fifth of the overlay's time.
+    [[ $way != dnsrr || -z $limit ]] || limit=$(median <"$WORK/samples $OVERLAY" | awk '{print int($1 / 5)}')
     print_row "  $1: $way" "$limit" "$WORK/samples $way"
   done
 }
