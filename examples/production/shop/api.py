@@ -1,5 +1,6 @@
 """A stand-in for your own application. It counts its visitors in PostgreSQL."""
 
+import contextlib
 import os
 import signal
 import socket
@@ -8,14 +9,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import psycopg
 
-# Traefik applies changes at most every two seconds, and sends requests here until then.
-DRAIN_SECONDS = 4
+DRAIN_SECONDS = int(os.environ.get("DRAIN_SECONDS", "0"))
 
 
 def count_visit():
-    with psycopg.connect(connect_timeout=3) as database:
-        database.execute("SELECT pg_advisory_xact_lock(1)")
-        database.execute("CREATE SEQUENCE IF NOT EXISTS visits")
+    # A transaction would keep its locks for hours if this host lost power in the middle of it.
+    with psycopg.connect(connect_timeout=3, autocommit=True) as database:
+        # Another request may be creating the sequence at the same time.
+        with contextlib.suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable):
+            database.execute("CREATE SEQUENCE IF NOT EXISTS visits")
         return database.execute("SELECT nextval('visits')").fetchone()[0]
 
 

@@ -8,7 +8,9 @@ services:
     restart: unless-stopped
     environment:
       VERSION: ${VERSION:?set it in shop/.env}
-      PGHOST: db.shop_default
+      # Traefik applies changes at most every two seconds, and sends requests here until then.
+      DRAIN_SECONDS: "4"
+      PGHOST: db.${COMPOSE_PROJECT_NAME}_default
       PGUSER: postgres
       PGPASSWORD: ${DB_PASSWORD:?set it in shop/.env}
     # Traefik sends no requests until this check passes.
@@ -17,13 +19,15 @@ services:
       interval: 2s
       start_period: 30s
     networks: [default, web]
+    # Compose substitutes variables in a label's name only in a list. A copy, such as `-p staging`,
+    # thus gets a router, a service and a host name of its own.
     labels:
-      traefik.enable: "true"
-      traefik.http.routers.shop.rule: Host(`shop.example.com`) && !Path(`/metrics`)
-      traefik.http.services.shop.loadbalancer.server.port: "8080"
-      prometheus.port: "8080"
-      works.weave.allow: "edge/traefik:8080, monitoring/prometheus:8080"
-      works.weave.egress: "payments.example.com:443"
+      - traefik.enable=true
+      - traefik.http.routers.${COMPOSE_PROJECT_NAME}.rule=Host(`${COMPOSE_PROJECT_NAME}.example.com`) && !Path(`/metrics`)
+      - traefik.http.services.${COMPOSE_PROJECT_NAME}.loadbalancer.server.port=8080
+      - prometheus.port=8080
+      - works.weave.allow=edge/traefik:8080, monitoring/prometheus:8080
+      - works.weave.egress=payments.example.com:443
   db:
     image: postgres:17
     scale: ${DB:?set it in shop/.env}
