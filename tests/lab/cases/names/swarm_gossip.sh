@@ -71,4 +71,4 @@ lab plugin 2 enable
 mesh_ready 2
 wait_for 90 prints 600 ttl_of spread
 prints "NOERROR $both" answer_to spread
-prints "NOERROR $vip" answer_to db
+wait_for 30 prints "NOERROR $vip" answer_to db

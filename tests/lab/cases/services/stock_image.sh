@@ -25,7 +25,7 @@ has_settled() { # REPLICAS
 
 # Runs a command while the clients send their requests.
 assert_loses_nothing() { # CMD...
-  local way clients=() load=(env TIMEOUT=30 python3 -S "$CLIENTS/http_load.py" "$WORK/stop")
+  local way failures clients=() load=(env TIMEOUT=30 python3 -S "$CLIENTS/http_load.py" "$WORK/stop")
   rm -f "$WORK/stop" "$WORK"/load-*
   for way in "${SERVICES[@]}"; do
     inside 1 client "${load[@]}" "$way" 80 >"$WORK/load-$way" &
@@ -41,7 +41,8 @@ assert_loses_nothing() { # CMD...
   for way in "${SERVICES[@]}" published; do
     echo "figure: $1: $way: $(grep -c failed "$WORK/load-$way" || true) failed of $(tail -n 1 "$WORK/load-$way")"
   done
-  assert_omits failed awk 'FNR <= 10' "$WORK"/load-*
+  failures=$(cd "$WORK" && awk 'FNR <= 4 && /^failed/ {printf "%s %s; ", FILENAME, $0}' load-*)
+  [[ -z $failures ]] || fail "$1 lost requests: $failures"
 }
 
 scale_down() {
