@@ -141,6 +141,9 @@ switch_up() {
   ip -n "$SWITCH" link add br0 address 02:00:c0:a8:4d:fe type bridge mcast_snooping 0
   ip -n "$SWITCH" link set br0 mtu "${LAB_MTU:-1500}" up
   ip -n "$SWITCH" addr add $SWITCH_ADDRESS/24 dev br0
+  # The switch refuses the hosts' DNS queries. Each refusal that the rate limit suppressed would delay
+  # a task's pull by five seconds, and Docker can reject a task that an update finds still pulling.
+  ip netns exec "$SWITCH" sysctl -qw net.ipv4.icmp_ratemask=0
 }
 
 host_start() { # N: namespaces, cgroups, link

@@ -439,7 +439,21 @@ impl Containers {
     }
 
     /// Replaces swarm's tasks. `None` means that they cannot be read.
-    pub(super) fn handle_tasks(&mut self, tasks: Option<Tasks>) {
+    pub(super) fn handle_tasks(&mut self, mut tasks: Option<Tasks>) {
+        // Swarm deletes the tasks of a scale-down at the next change to their service, even if they
+        // still run (swarmkit, `replicated/services.go`). Their node then goes on to stop them.
+        for container in self.running() {
+            if let Some(tasks) = &mut tasks
+                && let Some(id) = container.labels.any(SWARM_TASK)
+                && let Some(known) = self.task(container)
+            {
+                tasks.entry(id.to_owned()).or_insert_with(|| Task {
+                    is_withdrawn: true,
+                    ..known.clone()
+                });
+            }
+        }
+
         if self.tasks.as_deref() != tasks.as_ref() {
             self.tasks = tasks.map(Arc::new);
             self.changed = true;

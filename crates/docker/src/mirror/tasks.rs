@@ -150,16 +150,23 @@ mod tests {
     use crate::engine::Event;
     use crate::task_store::Task;
 
-    #[test]
-    fn a_task_is_ready_from_its_first_listener_until_swarm_withdraws_it() {
-        let id = "a".repeat(25);
-        let mut containers = Containers::of_inspected(&[json!({
+    fn running_task(id: &str) -> Containers {
+        Containers::of_inspected(&[json!({
             "Id": "c1",
             "Name": format!("/web.1.{id}"),
             "State": {"Running": true, "Status": "running"},
             "Config": {"Labels": {SWARM_TASK: id}},
-        })]);
-        let state = |all: &Containers| all.state(all.get("c1").unwrap());
+        })])
+    }
+
+    fn state(all: &Containers) -> TaskState {
+        all.state(all.get("c1").unwrap())
+    }
+
+    #[test]
+    fn a_task_is_ready_from_its_first_listener_until_swarm_withdraws_it() {
+        let id = "a".repeat(25);
+        let mut containers = running_task(&id);
 
         let start = json!({"Action": "start", "Actor": {"Attributes": {SWARM_TASK: id}}});
         containers.handle_event("c1", &serde_json::from_value::<Event>(start).unwrap());
@@ -174,6 +181,33 @@ mod tests {
             containers.handle_tasks(Some([(id.clone(), task)].into()));
             assert!(containers.poll_changed());
             assert_eq!(state(&containers), expected);
+        }
+    }
+
+    #[test]
+    fn a_deleted_task_is_withdrawn_for_as_long_as_it_runs() {
+        for is_withdrawn in [false, true] {
+            let id = "a".repeat(25);
+            let mut containers = running_task(&id);
+
+            // A container can be known before its task is.
+            containers.handle_tasks(Some(Tasks::new()));
+            assert_eq!(state(&containers), TaskState::Ready);
+
+            let task = Task {
+                is_withdrawn,
+                ..Task::default()
+            };
+            containers.handle_tasks(Some([(id, task)].into()));
+            for _ in 0..2 {
+                containers.handle_tasks(Some(Tasks::new()));
+                assert_eq!(state(&containers), TaskState::Stopping);
+            }
+
+            let container = containers.get("c1").unwrap().clone();
+            containers.handle_inspected("c1", None);
+            containers.handle_tasks(Some(Tasks::new()));
+            assert_eq!(containers.task(&container), None);
         }
     }
 }

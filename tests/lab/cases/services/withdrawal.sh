@@ -73,6 +73,11 @@ assert_withdrawn_down_to 4
 d 1 service scale -d site=3 >/dev/null
 assert_withdrawn_down_to 3
 
+scenario 'another change makes swarm delete that task while it runs'
+d 1 service update -d --no-resolve-image --label-add changed=true site >/dev/null
+wait_for 30 prints 3 eval 'd 1 service ps -q site | wc -l'
+stays $STABLE_SECONDS reaches_wanted virtual_ip
+
 scenario 'a drain'
 d 1 node update --availability drain host3 >/dev/null
 assert_withdrawn_down_to 2
