@@ -290,7 +290,11 @@ impl Worker {
         for network in networks {
             // Old Engines allow several networks of one name, and serving either could misroute.
             let is_unique = networks.iter().filter(|n| n.name == network.name).count() == 1;
-            let mut listing = table.listing(network).filter(|_| is_unique);
+            let mut listing = if is_unique {
+                table.listing(network)
+            } else {
+                None
+            };
             if let Some(listing) = &mut listing {
                 let seniority = memory.seniority.entry(network.name.clone()).or_default();
                 seniority.apply(listing, now);

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use weave_common::lookup::short_id;
 use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, EngineError, Network, SwarmInfo, found};
@@ -246,7 +247,7 @@ fn warning(local: &Network) -> Warning {
     );
 
     // On a manager, the name is ambiguous.
-    let id = local.id.get(..12).unwrap_or(&local.id);
+    let id = short_id(&local.id);
     let remedy = format!(
         "on that node, remove the local network's containers and run `docker network rm {id}`, or \
          give the swarm's network another name"
