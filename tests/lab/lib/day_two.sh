@@ -162,7 +162,7 @@ ends_with() { d "$1" exec "$2" sh -c 'echo "$0" >/tmp/next; touch /tmp/do' "$3";
 # Deploys the service `app`, with two tasks on hosts 1 and 2, and the container `client` on host 1,
 # which is the only manager.
 app_up() {
-  default_probe=app_serves take_down=true template=plugin
+  default_probe=app_serves take_down=true
   [[ -z ${DEPLOYED:-} ]] || return 0
 
   swarm_up 3

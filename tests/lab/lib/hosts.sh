@@ -76,7 +76,8 @@ host_numbers() { # of all hosts, running or not
 }
 
 # The run.sh template that lab_up starts from: `image` has the test image, and `plugin` also has the
-# plugin, created but disabled.
+# plugin, created but disabled, as after `weave setup`. Docker compresses each plugin that it creates,
+# which takes seconds of CPU time, so only the cases that test an installation choose `image`.
 template=plugin
 
 # Runs this case on the given engine unless ENGINE is set. The templates belong to the default one.

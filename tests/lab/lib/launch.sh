@@ -1,7 +1,6 @@
 # Helpers for the `weave launch` cases. Source after hosts.sh.
 # shellcheck shell=bash
 
-template=image
 WEAVE=$BUNDLE/rootfs/weave
 
 # Creating the plugin is slow on a busy machine.

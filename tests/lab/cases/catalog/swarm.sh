@@ -3,7 +3,6 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/fixed_ip.sh"
 . "$LIB/catalog.sh"
-template=plugin
 
 swarm_up 3
 traefik_image 3

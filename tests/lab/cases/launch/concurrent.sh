@@ -3,6 +3,7 @@
 # command, and concurrently with other launches.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+template=image
 
 lab_up 1
 

@@ -3,6 +3,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
+template=image
 document=$REPO/examples/README.md
 
 # Debian 12 has Compose 1, which is a separate command and does not set the variable.

@@ -4,6 +4,7 @@
 . "$(dirname "$0")/../../lib/names.sh"
 . "$LIB/launch.sh"
 . "$LIB/firewalls.sh"
+template=image
 trust_underlay
 
 programs=([1]=firewall-cmd [2]=ufw)

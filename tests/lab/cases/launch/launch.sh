@@ -3,6 +3,7 @@
 # `weave` network, status, ps, stop, relaunch and reset.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+template=image
 trust_underlay
 
 lab_up 2

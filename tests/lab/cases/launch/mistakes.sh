@@ -3,6 +3,7 @@
 # cannot start or a component is not serving.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+template=image
 
 lab_up 1
 with() { on 1 env "$1" timeout 300 "$WEAVE" launch "${@:2}"; } # K=V ARGS...

@@ -3,6 +3,7 @@
 # interrupted or the plugin is removed.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+template=image
 
 lab_up 2
 # On a busy machine, an outcome may take longer than launch waits. Repeating it changes nothing.

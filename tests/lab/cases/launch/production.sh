@@ -4,6 +4,7 @@
 # Long: it builds images, and waits for an alert.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"
+template=image
 
 query() { on 1 curl -sf --max-time 10 "http://127.0.0.1:9090/api/v1/$1"; } # PATH
 targets() {

@@ -6,6 +6,7 @@ export PLUGIN=weave:latest
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"
 . "$LIB/registry.sh"
+template=image
 
 export SECRET=a-long-enough-password CERTIFICATE=$WORK/cert.pem
 # At a higher rate, the requests pile up on a busy machine until PostgreSQL refuses connections.

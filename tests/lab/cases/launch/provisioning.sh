@@ -6,6 +6,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 . "$LIB/nginx.sh"
+template=image
 
 [[ -x /usr/bin/ansible-playbook ]] || fail "Ansible is missing on this machine: run 'make test-deps'"
 CLOUD_INIT=$("$LIB/../host/cloud_init.sh")

@@ -6,6 +6,7 @@
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
 . "$LIB/registry.sh"
+template=image
 
 # The commands need a release binary.
 FOLDER=$WORK/folder

@@ -3,6 +3,7 @@
 # `docker plugin set` overrides them. A dry run predicts each change.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
+template=image
 
 daemons() { echo "$(daemon_pid 1) $(daemon_pid 2)"; }
 both_use() { uses_transport 1 2 "$1" && uses_transport 2 1 "$1"; } # TRANSPORT

@@ -2,6 +2,7 @@
 # A password is never lost, shown or guessable, and means the same however it was saved.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+template=image
 
 lab_up 2
 

@@ -4,6 +4,7 @@
 # left alone by `weave launch`.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
+template=image
 trust_underlay
 
 unit() { sed -n "s/^$1=//p" "$REPO/examples/systemd/weave.service"; }

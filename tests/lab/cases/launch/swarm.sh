@@ -4,6 +4,7 @@
 # proxy, on managers and workers.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
+template=image
 
 lab_up 3
 swarm_make 3

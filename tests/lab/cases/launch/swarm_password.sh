@@ -2,6 +2,7 @@
 # Without a list of hosts, `weave launch` reports on the nodes that it discovers in its swarm.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
+template=image
 
 lab_up 3
 swarm_make 3

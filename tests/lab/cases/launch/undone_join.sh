@@ -2,6 +2,7 @@
 # A host whose launch into a mesh is undone takes none of the mesh's addresses with it.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
+template=image
 
 lab_up 2
 launch 1 --password=correct-horse-battery >/dev/null

@@ -6,6 +6,7 @@ export PLUGIN=weave:latest
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
 . "$LIB/registry.sh"
+template=image
 
 document=$REPO/docs/guides/swarm.md
 WEAVE=/run/weave/bin/weave

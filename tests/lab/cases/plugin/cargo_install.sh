@@ -3,6 +3,7 @@
 # upgrades and survives a reboot. It builds the last commit, without optimisation.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
+template=image
 
 is_running() { [[ $(d "$1" inspect -f '{{.State.Status}}' web) == running ]]; } # N
 

@@ -2,6 +2,7 @@
 # The plugin takes its view of the files from Docker, whatever the host's init sees.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
+template=image
 
 lab_up 3
 

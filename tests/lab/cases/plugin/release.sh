@@ -4,6 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
+template=image
 
 document=$REPO/docs/guides/install.md
 

@@ -6,7 +6,6 @@
 . "$LIB/policy.sh"
 . "$LIB/publish.sh"
 trust_underlay
-template=plugin
 
 # The listings are those for one Engine. The oldest also fails to set the fixed MAC addresses.
 [[ ${ENGINE:-28} == 28 ]] || export ENGINE=28 LAB_TEMPLATES=

@@ -2,7 +2,6 @@
 # A stack publishes a port over an encrypted network, and a rolling update loses no connection.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
-template=plugin
 
 swarm_up 3 WEAVE_PUBLISH_PORTS=443,53/udp
 outside_up

@@ -5,6 +5,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/nginx.sh"
 . "$LIB/publish.sh"
+template=image
 
 stop=$WORK/stop next=$WORK/next pids=() logs=()
 rm -f "$stop"

@@ -2,6 +2,7 @@
 # A swarm network can be called `weave`, although `weave launch` creates a local one of that name.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
+template=image
 
 scopes() { d "$1" network ls --format '{{.Name}} {{.Scope}}' | sed -n 's/^weave //p'; } # N
 has_no_local_one() { omits local scopes "$1"; } # N
