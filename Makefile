@@ -37,13 +37,13 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: weave launch HOST...)
 endif
 
-.PHONY: help root deps demo-deps kernel-deps release-deps test-deps long-deps plugin install uninstall release push quick check findings-index unit-tests integration-tests engines lab-test own-engine-test test test-all page-test upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check release-check minor-release-check bench fuzz lab lab-down demo
+.PHONY: help root deps demo-deps kernel-deps release-deps test-deps long-deps plugin install uninstall release push quick check findings-index unit-tests integration-tests engines lab-test own-engine-test test test-all simulation-test page-test upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check release-check minor-release-check bench fuzz lab lab-down demo
 
 # A target's comment is its help text. HELP_GROUPS orders the list, and any other target comes last.
 HELP_GROUPS := 'Start here:demo quick test install' \
   'Build and release:deps test-deps long-deps release-deps plugin uninstall release push' \
   'Check a change:check test-all lab-test own-engine-test page-test lab lab-down' \
-  'Long checks:upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check fuzz bench release-check minor-release-check'
+  'Long checks:simulation-test upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check fuzz bench release-check minor-release-check'
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | awk -F '\t' ' \
@@ -144,9 +144,15 @@ test: root test-deps $(if $(BUNDLE),,plugin) ## the Rust tests with short simula
 
 # Lab hosts share the machine's /usr/local, so none may run while the README installs into it.
 test-all: export PROFILE ?= gate
-test-all: export EFFORT ?= 100
-test-all: root test-deps ## what CI runs: make test with full simulations, the other cases, and make check
+test-all: export EFFORT ?= 10
+test-all: root test-deps ## what CI runs: make test with longer simulations, the other cases, and make check
 	@$(PARALLEL) 'own-engine-test test CASES=gate' check
+
+# Not part of `make test-all`: it takes half an hour of CPU time.
+simulation-test: export PROFILE ?= gate
+simulation-test: export EFFORT ?= 100
+simulation-test: ## run the simulations with all their seeds and peers (EFFORT=per cent of that)
+	@$(PART) simulations $(call RUN_TESTS,--test '*_sim' --test ipam_years)
 
 page-test: ## render the status page in Chromium; screenshots go to target/page
 	cargo test --locked -p weave-net --lib status::tests -- --include-ignored --nocapture
@@ -179,8 +185,8 @@ chaos-fresh: $(if $(BUNDLE),,plugin) ## chaos-test with a random seed, and up to
 chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos-test can fail (as root)
 	python3 -m tests.chaos --self-check
 
-release-check: root long-deps ## check a release candidate: every lab case and the upgrade, with the release build or BINARY=
-	@$(RECORD) lab-test upgrade-test
+release-check: root long-deps ## check a release candidate: every lab case and the upgrade, with the release build or BINARY=, and the simulations
+	@$(RECORD) lab-test upgrade-test 'simulation-test PROFILE=gate'
 
 # vm-test would reuse the bundles of an earlier commit, and needs more than one BINARY. The datapath
 # benchmark comes last, because it changes benches/RESULTS.md.

@@ -21,6 +21,7 @@ jobs:
           - lab-test PROFILE=gate ENGINE=28
           - lab-test PROFILE=gate ENGINE=26
           - lab-test PROFILE=gate ENGINE=20.10
+          - simulation-test PROFILE=gate
           - chaos-fresh MODE=standalone MINUTES=45
           - chaos-fresh MODE=swarm MINUTES=45
           - chaos-self-check

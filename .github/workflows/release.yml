@@ -46,7 +46,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        check: [lab-test, upgrade-test]
+        check: [lab-test, upgrade-test, simulation-test PROFILE=gate]
     uses: ./.github/workflows/long-check.yml
     with:
       check: ${{ matrix.check }}

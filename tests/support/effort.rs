@@ -1,4 +1,4 @@
-//! Scales the simulations, so that they are quick by default and thorough in the gate.
+//! Scales the simulations, so that they are quick by default and thorough in the long checks.
 
 use std::env;
 
