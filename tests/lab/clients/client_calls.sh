@@ -141,9 +141,9 @@ report_call 'network in use' sh -c 'docker network rm calls 2>&1 | grep -o "has 
 quietly docker rm -f member
 report_call 'remove network' docker network rm calls
 
-# Save and load 200 MB of incompressible data, then stream an image.
+# Save and load incompressible data, five times as much as the proxy buffers, then stream an image.
 quietly docker run -d --name large --network none lab
-quietly docker exec large sh -c 'head -c 200000000 /dev/urandom >/big; md5sum </big >/sum'
+quietly docker exec large sh -c 'head -c 21000000 /dev/urandom >/big; md5sum </big >/sum'
 quietly docker commit large large:1
 quietly docker rm -f large
 report_call save docker save -o "$work/large.tar" large:1

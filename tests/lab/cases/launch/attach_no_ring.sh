@@ -2,7 +2,6 @@
 # Static addresses can be attached before the IPAM ring is bootstrapped.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
-template=image
 
 lab_up 1
 launch 1 --ipalloc-init consensus=3 --nickname lonely >/dev/null

@@ -3,7 +3,6 @@
 # prefix, and an ambiguous name is an error. A host that lists its own full name counts once.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
-template=image
 
 lab_up 3
 on 1 sh -c "echo '$UNDERLAY.1 one.example.com' >/run/hosts && mount --bind /run/hosts /etc/hosts"

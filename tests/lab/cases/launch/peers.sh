@@ -3,7 +3,6 @@
 # and persistence.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
-template=image
 trust_underlay
 
 targets() { weave "$1" status targets --json | jq -r '[.[].target] | sort | join(" ")'; }

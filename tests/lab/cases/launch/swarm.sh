@@ -4,7 +4,6 @@
 # proxy, on managers and workers.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
-template=image
 
 lab_up 3
 swarm_make 3
