@@ -74,8 +74,8 @@ scenarios() { # LOG RESULT-OF-THE-LAST
 run_case() { # FILE LOG
   local code
   lab down >/dev/null 2>&1
-  # Remove the previous case's scratch files.
-  find "/tmp/weave-lab-tests/$LAB" -maxdepth 1 -type f -delete 2>/dev/null
+  # Remove the scratch files and directories of the previous case, which may be from an earlier run.
+  rm -rf --one-file-system "/tmp/weave-lab-tests/${LAB:?}"
   timeout "$seconds" bash "$1" >"$2" 2>&1 </dev/null
   code=$?
   [[ $code != 124 ]] || echo "failed: timed out after $seconds s" >>"$2"
