@@ -97,6 +97,11 @@ impl Slots {
             && tasks.iter().all(|task| task.status.state != "complete");
         let lacks_nodes = is_nowhere && is_overdue(&SlotId::default(), now);
 
+        // A slot that is no longer needed gets a new grace period if the service is scaled up again.
+        if running + finished >= desired && !is_nowhere {
+            self.vacant_since.clear();
+        }
+
         // Hosts do not publish a short-lived container, so nothing would announce its end.
         let is_young = |slot: &Slot| now.since(slot.current.updated_at) < GRACE;
         self.is_unsettled = running + finished < desired
@@ -363,6 +368,19 @@ mod tests {
         for (now, is_unsettled) in [(1, true), (30, false)] {
             slots.judge(&service, &history("running"), &BTreeSet::new(), at(now));
             assert_eq!(slots.is_unsettled, is_unsettled);
+        }
+    }
+
+    #[test]
+    fn the_time_at_zero_replicas_is_no_vacancy() {
+        for states in ["shutdown pending", "shutdown running"] {
+            let (mut slots, none) = (Slots::default(), BTreeSet::new());
+            let mut tasks = history(states);
+            slots.judge(&replicated(0, "any"), &tasks[..1], &none, at(100));
+
+            (tasks[1].created_at, tasks[1].updated_at) = (at(200), at(200));
+            let fault = slots.judge(&replicated(1, "any"), &tasks, &none, at(201));
+            assert_eq!(fault, None, "{states}");
         }
     }
 
