@@ -148,7 +148,7 @@ test-all: export EFFORT ?= 10
 test-all: root test-deps ## what CI runs: make test with longer simulations, the other cases, and make check
 	@$(PARALLEL) 'own-engine-test test CASES=gate' check
 
-# Not part of `make test-all`: it takes half an hour of CPU time.
+# Not part of `make test-all`: it is ten times the effort of the simulations there.
 simulation-test: export PROFILE ?= gate
 simulation-test: export EFFORT ?= 100
 simulation-test: ## run the simulations with all their seeds and peers (EFFORT=per cent of that)

@@ -405,7 +405,7 @@ plugin_on() { # VERB ARGS... N
       if [[ ${args[0]:-$PLUGIN} == "$(cat "$STATE/host$number/created" 2>/dev/null)" ]]; then
         rm "$STATE/host$number/created"
         # The case may have launched and removed the template's plugin.
-        ! on "$number" docker plugin inspect "${args[0]:-$PLUGIN}" >/dev/null 2>&1 || return 0
+        if on "$number" docker plugin inspect "${args[0]:-$PLUGIN}" >/dev/null 2>&1; then return; fi
       fi
       [[ -d $BUNDLE/rootfs ]] || fail "no bundle in $BUNDLE: run 'make plugin'"
       on "$number" docker plugin create "${args[0]:-$PLUGIN}" "$BUNDLE" >/dev/null

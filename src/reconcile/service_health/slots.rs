@@ -97,7 +97,8 @@ impl Slots {
             && tasks.iter().all(|task| task.status.state != "complete");
         let lacks_nodes = is_nowhere && is_overdue(&SlotId::default(), now);
 
-        // A slot that is no longer needed gets a new grace period if the service is scaled up again.
+        // A slot that is no longer needed gets a new grace period if the service is scaled up
+        // again. A global service without nodes also desires no task, but its period must go on.
         if running + finished >= desired && !is_nowhere {
             self.vacant_since.clear();
         }
@@ -373,13 +374,15 @@ mod tests {
 
     #[test]
     fn the_time_at_zero_replicas_is_no_vacancy() {
-        for states in ["shutdown pending", "shutdown running"] {
-            let (mut slots, none) = (Slots::default(), BTreeSet::new());
+        for states in ["shutdown running", "shutdown pending"] {
+            let mut slots = Slots::default();
+            let unavailable = BTreeSet::new();
             let mut tasks = history(states);
-            slots.judge(&replicated(0, "any"), &tasks[..1], &none, at(100));
+            slots.judge(&replicated(0, "any"), &tasks[..1], &unavailable, at(100));
 
-            (tasks[1].created_at, tasks[1].updated_at) = (at(200), at(200));
-            let fault = slots.judge(&replicated(1, "any"), &tasks, &none, at(201));
+            tasks[1].created_at = at(200);
+            tasks[1].updated_at = at(200);
+            let fault = slots.judge(&replicated(1, "any"), &tasks, &unavailable, at(201));
             assert_eq!(fault, None, "{states}");
         }
     }
