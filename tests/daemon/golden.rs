@@ -23,9 +23,11 @@ fn assert_whole(daemon: &Daemon, capture: &Path) {
         ("dns-lookup golden", "203.0.113.1"),
         ("status targets", "192.0.2.9:7000"),
         ("status connections", "192.168.77.2:6783"),
-        ("env", "the proxy is off"),
     ] {
         daemon.wait_for_output(command, expected);
+    }
+    if capture.join("var/lib/weave/launch.json").exists() {
+        daemon.wait_for_output("env", "the proxy is off");
     }
 
     // The first capture predates this file.
@@ -42,6 +44,26 @@ fn assert_whole(daemon: &Daemon, capture: &Path) {
     assert!(!report.contains("state-unreadable"), "{report}");
 }
 
+/// Asserts that the daemon has written no kind of file that all captures lack.
+fn assert_captured(daemon: &Daemon) {
+    for directory in ["var/lib/weave", "var/lib/weave/ipam"] {
+        for file in fs::read_dir(daemon.path(directory)).unwrap() {
+            let path = Path::new(directory).join(file.unwrap().file_name());
+            let is_passing = path
+                .extension()
+                .is_some_and(|last| last == "original" || last == "new");
+            let is_captured = captures()
+                .iter()
+                .any(|capture| capture.join(&path).exists());
+            assert!(
+                is_passing || is_captured,
+                "no capture has {}",
+                path.display()
+            );
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn state_of_earlier_versions_is_loaded() {
@@ -49,6 +71,7 @@ fn state_of_earlier_versions_is_loaded() {
         println!("{}", capture.display());
         let daemon = Daemon::start_from(Some(&capture), &[], &[]);
         assert_whole(&daemon, &capture);
+        assert_captured(&daemon);
     }
 }
 
@@ -60,12 +83,13 @@ fn every_damaged_file_is_kept_and_reported() {
         "launch.json",
         "docker-data-root.json",
         "ipv6-forwarding.json",
+        "logged-outages.json",
         "scope-restarts.json",
         "service-faults.json",
     ];
     let capture = captures()
         .into_iter()
-        .find(|capture| capture.ends_with("0c15458a-swarm"));
+        .find(|capture| capture.ends_with("f0543944-swarm"));
 
     let mut names = Vec::new();
     for file in fs::read_dir(capture.unwrap().join("var/lib/weave")).unwrap() {

@@ -1,10 +1,15 @@
-//! Compares encodings with the golden file `tests/golden/wire.txt`; see `tests/golden/README.md`.
+//! Compares encodings with the golden files; see `tests/golden/README.md`.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fmt::Debug;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
+use std::path::PathBuf;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/wire.txt");
 
@@ -50,4 +55,28 @@ pub fn assert_format<T: PartialEq + Debug, B: AsRef<[u8]>>(
     assert_eq!(decode(bytes.as_ref()).as_ref(), Some(value), "{name}");
     let extended = decode(&[bytes.as_ref(), LATER_FIELDS].concat());
     assert_eq!(extended.as_ref(), Some(value), "{name} with later fields");
+}
+
+/// Returns the directories of the captures whose name starts with `version`.
+pub fn captures(version: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(PathBuf::from(FILE).with_file_name("state")).unwrap();
+    let mut all = Vec::from_iter(all.map(|capture| capture.unwrap()));
+    all.retain(|capture| capture.file_name().to_string_lossy().starts_with(version));
+    assert!(!all.is_empty(), "{version} has no capture");
+    all.iter().map(fs::DirEntry::path).collect()
+}
+
+/// Asserts that `T` keeps all of the document `name` in each capture of `version`.
+#[track_caller]
+pub fn assert_loads_whole<T: Serialize + DeserializeOwned>(version: &str, name: &str) {
+    for capture in captures(version) {
+        let text = fs::read(capture.join(format!("var/lib/weave/{name}.json"))).unwrap();
+        let loaded: T = serde_json::from_slice(&text).unwrap();
+        let written: Value = serde_json::from_slice(&text).unwrap();
+        assert_eq!(
+            serde_json::to_value(loaded).unwrap(),
+            written,
+            "{capture:?}"
+        );
+    }
 }

@@ -14,6 +14,11 @@ fn saved_settings_of_each_release_are_loaded() {
     let captures = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/state");
     for capture in fs::read_dir(captures).unwrap() {
         let dir = capture.unwrap().path().join("var/lib/weave");
+        // A host that has only the plugin was never launched.
+        if !Store::at(&dir).path(DOCUMENT.name()).exists() {
+            continue;
+        }
+
         let saved = SavedSettings::load(&Store::at(&dir)).unwrap();
         let written = WRITTEN.load(&Store::at(&dir)).unwrap();
         let loaded = serde_json::to_value(saved).unwrap();

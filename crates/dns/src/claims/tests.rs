@@ -465,3 +465,8 @@ fn docker_is_not_left_to_answer_with_the_local_loser() {
         Interception::Pass(QueryKind::A)
     );
 }
+
+#[test]
+fn captured_owners_load_whole() {
+    weave_common::golden::assert_loads_whole::<super::Memory>("f0543944", super::CLAIMS_DOCUMENT);
+}
