@@ -32,7 +32,6 @@ mod networks;
 mod ports;
 mod rewrite;
 mod selection;
-mod start;
 mod tls;
 
 use hyper::StatusCode;

@@ -21,10 +21,11 @@ use weave_plugin::default_network;
 use super::create::Placement;
 use super::fields::object_mut;
 use super::links::{Link, without_link};
-use super::{ApiError, create, inspect, networks, ports, selection, start};
+use super::{ApiError, create, inspect, networks, ports, selection};
 
-/// First API version in which `start` has no body.
-const START_WITHOUT_BODY: (u16, u16) = (1, 24);
+/// The size in bytes beyond which Docker takes the body of `start` for settings (moby,
+/// `postContainersStart`).
+const MAX_START_BODY_SIZE: usize = 7;
 
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,8 +42,6 @@ const MAX_BODY_SIZE: usize = 4 << 20;
 pub(super) enum Call {
     /// Creates a container, with an optional name.
     Create(Option<String>),
-    /// Starts the named container through a legacy API that can replace its `HostConfig`.
-    Start(String),
     /// Starts or restarts the named container, once its networks exist.
     Resume(String),
     /// Inspects a container.
@@ -60,17 +59,12 @@ impl Call {
         let mut components: Vec<&str> = path.split('/').skip(1).collect();
 
         // The version prefix is optional. Without it, Docker assumes its newest version.
-        let mut start_has_body = false;
-        if let Some(version) = components.first().copied().and_then(version_of) {
-            start_has_body = version < START_WITHOUT_BODY;
+        if components.first().copied().and_then(version_of).is_some() {
             components.remove(0);
         }
 
         match (method, components.as_slice()) {
             ("POST", ["containers", "create"]) => Some(Self::Create(name_of(query))),
-            ("POST", ["containers", name, "start"]) if start_has_body => {
-                Some(Self::Start((*name).to_owned()))
-            }
             ("POST", ["containers", name, "start" | "restart"]) => {
                 Some(Self::Resume((*name).to_owned()))
             }
@@ -137,11 +131,11 @@ impl Rewriter {
                 }
                 Ok(response)
             }
-            Call::Start(name) => {
-                default_network::wait_until_startable(&self.engine, name).await;
-                let body = self.rewrite_start(name, body).await?;
-                self.send(head, body).await
-            }
+            // Before API version 1.24, Docker would apply the settings, and drop our networks.
+            Call::Resume(_) if body.len() > MAX_START_BODY_SIZE => Err(ApiError::new(
+                400,
+                "cannot start a container with settings in the request; pass them to `create`",
+            )),
             Call::Resume(name) => {
                 default_network::wait_until_startable(&self.engine, name).await;
                 self.send(head, body).await
@@ -295,31 +289,6 @@ impl Rewriter {
             return Ok(true);
         }
         Ok(false)
-    }
-
-    /// Returns the rewritten body of a legacy `start` request.
-    async fn rewrite_start(&self, name: &str, payload: Bytes) -> Result<Bytes, ApiError> {
-        // Leave invalid JSON and unknown containers for Docker to reject.
-        let Ok(mut body) = serde_json::from_slice::<Map<String, Value>>(&payload) else {
-            return Ok(payload);
-        };
-        let container = found(self.engine.container_json(name).await)?.unwrap_or_default();
-        let Some(current) = container["HostConfig"].as_object() else {
-            return Ok(payload);
-        };
-
-        // Only a request that replaces the `HostConfig` of one of our containers needs a change.
-        let Some(requested) = start::replacement(&mut body, current) else {
-            return Ok(payload);
-        };
-        let mode = current.get("NetworkMode").and_then(Value::as_str);
-        if !networks::is_ours(&self.engine, mode.unwrap_or_default()).await? {
-            return Ok(payload);
-        }
-
-        start::preserve_network(requested, current).map_err(|error| ApiError::new(400, error))?;
-        self.bind_ports(requested).await?;
-        Ok(Value::Object(body).to_string().into())
     }
 
     /// Connects a newly created container to further networks, and removes it if that fails.

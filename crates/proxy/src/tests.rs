@@ -252,40 +252,16 @@ async fn slow_network_lookup_does_not_time_out() {
 }
 
 #[tokio::test]
-async fn legacy_start_body_keeps_the_container_on_its_network() {
+async fn settings_at_start_are_refused() {
     let fixture = Fixture::new();
-    let start = |version, body| {
-        let head = format!("POST /{version}/containers/c1/start HTTP/1.1\r\nConnection: close\r\n");
-        post(&head, body)
-    };
-    let binds = r#"{"Binds":["/a:/b"]}"#;
-    for (version, body, expected) in [
-        (
-            "v1.23",
-            binds,
-            r#"{"Binds":["/a:/b"],"DnsSearch":["x.y"],"NetworkMode":"weave"}"#,
-        ),
-        ("v1.24", binds, binds),
-        ("v1.20", "{nonsense", "{nonsense"),
-        ("v1.20", r#"{"Nested":{}}"#, r#"{"Nested":{}}"#),
-        (
-            "v1.20",
-            r#"{"NetworkMode": "host"}"#,
-            r#"{"NetworkMode":"host"}"#,
-        ),
-    ] {
-        let mut client = fixture.connect();
-        client.write_all(&start(version, body)).await.unwrap();
-        client.shutdown().await.unwrap();
-        client.read_to_end(&mut Vec::new()).await.unwrap();
-        let call = format!("POST /{version}/containers/c1/start {expected}");
-        assert_eq!(fixture.requests().last(), Some(&call));
-    }
-    let response = fixture
-        .exchange(&start("v1.23", r#"{"Links":["db"]}"#))
-        .await;
+    let head = "POST /v1.23/containers/c1/start HTTP/1.1\r\nConnection: close\r\n";
+    let response = fixture.exchange(&post(head, r#"{"Binds":[]}"#)).await;
     assert!(response.starts_with("HTTP/1.1 400"), "{response}");
-    assert!(response.contains("links"), "{response}");
+    assert_eq!(fixture.requests(), [""; 0]);
+
+    fixture.exchange(&post(head, "{}")).await;
+    let call = "POST /v1.23/containers/c1/start {}".to_owned();
+    assert_eq!(fixture.requests().last(), Some(&call));
 }
 
 #[tokio::test]

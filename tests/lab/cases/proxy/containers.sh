@@ -2,11 +2,10 @@
 # The proxy changes only a container's network configuration. Containers can resolve their own
 # address, even as non-root users. Addresses are reused, and no container starts partially attached
 # while the daemon is down.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
-# Later engines do not serve API 1.23.
+# This core case also covers the oldest engine.
 prefer_engine 20.10
 lab_up 1
 launch 1 --ipalloc-range 10.32.0.0/28 >/dev/null
@@ -60,26 +59,6 @@ for body in '' '{}' 'null' '{"HostConfig": null}' '{"HostConfig": {}}' '{"HostCo
   assert_eq "$(d 1 inspect -f '{{.HostConfig.NetworkMode}}' "$id")" weave
 done
 d 1 rm -f "$id" >/dev/null
-
-scenario 'with API 1.23, old clients send HostConfig on start, replacing the one from create'
-# The container must stay on its network regardless.
-old() { on 1 curl -s -w ' %{http_code}' --unix-socket "$1" -H 'Content-Type: application/json' "${@:3}" "http://d/v1.23$2"; }
-started() { # BODY: prints the response and the container's network settings
-  old /run/weave/weave.sock '/containers/create?name=old' -d '{"Image": "lab", "Hostname": "a.b.weave.local", "Env": ["WEAVE_CIDR=10.32.0.9/28"]}' >/dev/null
-  old /run/weave/weave.sock /containers/old/start -d "$1"
-  d 1 inspect -f ' {{.HostConfig.NetworkMode}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}} {{json .HostConfig.DnsSearch}} {{json .HostConfig.Binds}}' old
-  d 1 rm -f old >/dev/null
-}
-if [[ $(old /run/docker.sock /_ping -o /dev/null) == ' 200' ]]; then
-  search='["b.weave.local","weave.local"]'
-  for body in '{}' 'null' '{"HostConfig": null}' '{"HostConfig": {}}' '{"NetworkMode": "bridge"}' '{"Nested": {"HostConfig": {"NetworkMode": "container:x"}}}'; do
-    assert_eq "$(started "$body")" " 204 weave 10.32.0.9 $search null" "start with $body"
-  done
-  assert_eq "$(started '{"Binds": ["/tmp:/there"]}')" \
-    " 204 weave 10.32.0.9 $search [\"/tmp:/there\"]" 'start with a HostConfig'
-  for mode in none host; do assert_contains "$(started "{\"NetworkMode\": \"$mode\"}")" " 204 $mode"; done
-  assert_contains "$(started '{"Links": ["weave:x"]}')" 'links on a user-defined network must be set when the container is created'
-fi
 
 scenario 'fourteen addresses for fifty containers, ten at a time'
 for ((round = 1; round <= 5; round++)); do
