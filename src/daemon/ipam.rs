@@ -64,25 +64,16 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
         Ok(ipam) => {
             storage.report_loss(&context.store);
 
-            // A launch that fails may put back the journal from before a migration, which must not
+            // A launch that fails may put back an earlier version and its journal, which must not
             // have missed a transfer. It may also take a newcomer out of the mesh again, so the
             // others must not come to depend on its share of the ring.
             let is_tentative = storage.has_original() || !ipam.has_met_others();
-            let state = context.paths.state();
-            let launch_lock = is_tentative.then(|| state.clone());
+            let launch_lock = is_tentative.then(|| context.paths.state());
             tasks.spawn(async move {
                 if let Some(lock) = launch_lock {
                     wait_for_launch(&lock).await;
                 }
                 link.connect(to_allocator).await;
-            });
-
-            // It may also put back the previous version, which must still be able to read the journal.
-            let launched = ipam.clone();
-            launched.set_may_downgrade(true);
-            tasks.spawn(async move {
-                wait_for_launch(&state).await;
-                launched.set_may_downgrade(false);
             });
             ipam
         }

@@ -140,8 +140,8 @@ impl SwarmNames {
         records.map(|(id, value)| (id.as_bytes(), &value[..]))
     }
 
-    /// Returns whether every host registers the names of its tasks. One does not if it runs an
-    /// earlier version, has weaveDNS turned off, or cannot read its tasks.
+    /// Returns whether every host registers the names of its tasks. One does not if it has weaveDNS
+    /// turned off, or cannot read its tasks.
     pub(super) fn is_complete(&self) -> bool {
         self.tasks.is_some() && !self.has_silent_host
     }

@@ -139,7 +139,12 @@ fn ring_state_record() {
     };
     assert_bytes("record/ring-state-key", wire::RING_STATE_KEY);
     let (encode, decode) = (wire::encode_ring_state, wire::decode_ring_state);
-    assert_format("record/ring-state", &record, encode, decode);
+    assert_format(
+        "record/ring-state",
+        &record,
+        encode,
+        wire::decode_stored_ring_state,
+    );
 
     let extension = Extension {
         run: Run { id: 12, loaded: 13 },
@@ -152,8 +157,13 @@ fn ring_state_record() {
     assert_format("record/ring-state-extended", &extended, encode, decode);
     assert_bytes("record/ring-stakes", wire::encode(&STAKES));
 
-    // An earlier version reads the fields that it knows.
-    assert_eq!(wire::decode(&encode(&extended)), Some(record));
+    let published = |state| {
+        [(wire::RING_STATE_KEY, encode(state))]
+            .into_iter()
+            .collect()
+    };
+    assert!(wire::can_read_records(&published(&extended)));
+    assert!(!wire::can_read_records(&published(&record)));
 }
 
 #[test]

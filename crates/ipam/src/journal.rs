@@ -19,9 +19,13 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use sha2::{Digest, Sha256};
 use tracing::{debug, info, warn};
 use weave_common::store::{self, migration};
+use weave_mesh::codec;
 
+use super::journal_v3;
 use super::state::{Entry, State};
-use super::{journal_v3, wire};
+
+/// The format of the entries that this version writes.
+const FORMAT: u8 = 4;
 
 /// The journal is compacted once it exceeds both this size in bytes and five times its snapshot.
 const COMPACTION_THRESHOLD: u64 = 4 << 20;
@@ -84,7 +88,7 @@ impl Journal {
         if replayed.torn_length > 0 {
             keep_torn_journal(&path, &bytes, replayed.torn_length);
         }
-        if replayed.format != wire::VERSION {
+        if replayed.format != FORMAT {
             return Self::migrate(dir, replayed.state);
         }
 
@@ -106,7 +110,7 @@ impl Journal {
         migration::keep_original(&dir.join(FILE_NAME))?;
         let journal = Self::create(dir, &state)?;
         File::open(dir)?.sync_all()?;
-        info!("migrated the IPAM journal to format {}", wire::VERSION);
+        info!("migrated the IPAM journal to format {FORMAT}");
         Ok((journal, state))
     }
 
@@ -171,7 +175,6 @@ impl Journal {
         let mut bytes = Vec::new();
         encode(&Entry::Snapshot(Box::new(state.clone())), &mut bytes);
 
-        // This also keeps out an earlier version, which would take the slots for the stake.
         if state.has_opened_stakes() {
             encode(&Entry::Excepted(state.excepted.clone()), &mut bytes);
         }
@@ -248,7 +251,7 @@ fn replay(bytes: &[u8]) -> io::Result<Replayed> {
     }
 
     let state = match *format {
-        wire::VERSION => apply_entries(&entries),
+        FORMAT => apply_entries(&entries),
         journal_v3::VERSION => journal_v3::replay(&entries),
         _ => None,
     };
@@ -270,19 +273,27 @@ fn replay(bytes: &[u8]) -> io::Result<Replayed> {
 /// Returns the state that the bodies of entries add up to, or `None` if one cannot be decoded.
 fn apply_entries(entries: &[&[u8]]) -> Option<State> {
     let (first, rest) = entries.split_first()?;
-    let Entry::Snapshot(mut state) = wire::decode_exact(first)? else {
+    let Entry::Snapshot(mut state) = decode(first)? else {
         return None;
     };
 
     for entry in rest {
-        state.apply(&wire::decode_exact(entry)?);
+        state.apply(&decode(entry)?);
     }
     Some(*state)
 }
 
+/// Decodes the body of an entry. Rejects unknown fields, which a compaction would silently drop.
+pub(super) fn decode(body: &[u8]) -> Option<Entry> {
+    match postcard::take_from_bytes(body.strip_prefix(&[FORMAT])?) {
+        Ok((entry, [])) => Some(entry),
+        _ => None,
+    }
+}
+
 /// Appends a framed entry to `to`: length, checksum and body.
 pub(super) fn encode(entry: &Entry, to: &mut Vec<u8>) {
-    let body = wire::encode(entry);
+    let body = codec::encode(FORMAT, entry);
     to.extend_from_slice(&(body.len() as u32).to_be_bytes());
     to.extend_from_slice(&checksum(&body));
     to.extend_from_slice(&body);
@@ -491,5 +502,30 @@ mod tests {
             let error = Journal::open(dir.path(), begin).unwrap_err();
             assert!(error.to_string().contains("another version"), "{error}");
         }
+    }
+
+    #[test]
+    fn captured_journals_have_stakes_and_forfeits_and_load_whole() {
+        let mut entries = Vec::new();
+        for capture in weave_common::golden::captures("f0543944") {
+            for dir in ["var/lib/weave/ipam", "other-host"] {
+                let bytes = fs::read(capture.join(dir).join(FILE_NAME)).unwrap();
+                let (mut rest, mut again) = (&bytes[..], Vec::new());
+                while let Some((body, after)) = split_entry(rest) {
+                    let entry = decode(body).unwrap();
+                    encode(&entry, &mut again);
+                    entries.push(entry);
+                    rest = after;
+                }
+                assert_eq!(again, bytes);
+                replay(&bytes).unwrap();
+            }
+        }
+
+        let has = |kind: fn(&Entry) -> bool| entries.iter().any(kind);
+        assert!(has(|entry| matches!(entry, Entry::DonateStake(_))));
+        assert!(has(|entry| matches!(entry, Entry::AcceptStake(..))));
+        assert!(has(|entry| matches!(entry, Entry::Excepted(_))));
+        assert!(has(|entry| matches!(entry, Entry::Forfeited(_))));
     }
 }

@@ -483,13 +483,6 @@ impl Ipam {
         self.with(|allocator| allocator.set_init(init))
     }
 
-    /// Sets whether an earlier version may yet replace this one, as when a launch fails. Until that
-    /// is ruled out, the journal gains nothing that such a version could not read.
-    pub fn set_may_downgrade(&self, may_downgrade: bool) {
-        // Without an allocator, nothing is written.
-        let _ = self.with(|allocator| allocator.set_may_downgrade(may_downgrade));
-    }
-
     /// Returns how many times a swarm network has gained a free address after swarm was refused one.
     pub fn swarm_recoveries(&self) -> u64 {
         let recoveries = self.with(|allocator| allocator.swarm_recoveries());

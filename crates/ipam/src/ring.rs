@@ -138,7 +138,7 @@ pub(crate) struct Run {
 pub(crate) struct Recollection {
     pub generation: u64,
     pub revision: u64,
-    /// The ID of the run, unless an earlier version has published or stored the ring state.
+    /// The ID of the run, unless the ring state comes from a journal that lacks it.
     pub run: Option<u32>,
 }
 
@@ -153,7 +153,7 @@ impl Recollection {
     }
 }
 
-/// The fields that follow a ring state, unless it comes from an earlier version.
+/// The fields that follow a ring state. The journals of 0c15458a and earlier lack them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Extension {
     /// The run that has published the ring state.

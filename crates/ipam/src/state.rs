@@ -68,7 +68,7 @@ impl StoredPeerState {
 
     /// Decodes the ring state. Returns `None` if it is malformed.
     pub(super) fn peer_state(&self) -> Option<PeerRingState> {
-        wire::decode_ring_state(&self.peer_state)
+        wire::decode_stored_ring_state(&self.peer_state)
     }
 }
 
@@ -533,9 +533,14 @@ impl State {
         has_owned || !self.announced.is_empty() || self.votes_in(self.electorates.iter())
     }
 
-    /// Returns whether this peer has ever known another peer of the ring.
+    /// Returns whether this peer has ever known another peer of the ring. A stored ring state without
+    /// an extension does not count, because the version that stored it cannot read newer entries.
     pub(super) fn has_met_others(&self) -> bool {
-        !self.seen.is_empty() || !self.removed.is_empty() || self.epoch() != Epoch::default()
+        if self.seen.is_empty() {
+            return !self.removed.is_empty() || self.epoch() != Epoch::default();
+        }
+        let mut stored = self.seen.iter().filter_map(|(_, one)| one.peer_state());
+        stored.any(|peer_state| peer_state.extension.is_some())
     }
 
     /// Iterates over the voters of an electorate that have not been evicted.

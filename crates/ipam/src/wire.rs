@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use weave_mesh::Records;
+use weave_mesh::{Records, codec};
 
 use super::AddressSpace;
 use super::range::Range;
@@ -108,12 +108,9 @@ pub(crate) enum Refusal {
     Unavailable(String),
 }
 
-/// Encodes a value with the version prefix.
+/// Encodes a record or message.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
-    // Writing into memory cannot fail, and every type here has a known length.
-    postcard::to_extend(value, vec![VERSION])
-        .unwrap_or_default()
-        .into()
+    codec::encode(VERSION, value)
 }
 
 /// Decodes a record or message, ignoring any fields that a later version has appended. Returns
@@ -130,19 +127,16 @@ pub(crate) fn encode_ring_state(peer_state: &PeerRingState) -> Bytes {
     }
 }
 
-/// Like [`decode`], for a ring state with or without an extension.
+/// Like [`decode`], for a ring state with its extension.
 pub(crate) fn decode_ring_state(bytes: &[u8]) -> Option<PeerRingState> {
+    decode_stored_ring_state(bytes).filter(|peer_state| peer_state.extension.is_some())
+}
+
+/// Like [`decode_ring_state`], for a ring state from the journal, which may lack the extension.
+pub(crate) fn decode_stored_ring_state(bytes: &[u8]) -> Option<PeerRingState> {
     let (mut peer_state, rest) = decode_prefix::<PeerRingState>(bytes)?;
     peer_state.extension = postcard::from_bytes(rest).ok();
     Some(peer_state)
-}
-
-/// Like [`decode`], but rejects unknown fields. Compacting the journal would silently drop them.
-pub(crate) fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match decode_prefix(bytes)? {
-        (value, []) => Some(value),
-        _ => None,
-    }
 }
 
 fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
@@ -155,8 +149,12 @@ fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
 
 /// Returns whether another peer's records are in the format of this version.
 pub fn can_read_records(records: &Records) -> bool {
-    let mut values = records.iter();
-    records.is_empty() || values.any(|(_, value)| value.first() == Some(&VERSION))
+    match records.get(RING_STATE_KEY) {
+        Some(ring_state) => decode_ring_state(ring_state).is_some(),
+        None => records
+            .iter()
+            .all(|(_, value)| value.first() == Some(&VERSION)),
+    }
 }
 
 /// Key of the record that holds a peer's Paxos votes.

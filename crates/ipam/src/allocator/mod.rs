@@ -319,7 +319,7 @@ impl Allocator {
             Message::ConsentRequest(proposal) => {
                 self.takeovers.handle_consent_request(from, proposal)
             }
-            Message::ReserveRequest(request) => self.reserves.handle_request(cx, sender, &request),
+            Message::ReserveRequest(request) => Reserves::handle_request(cx, sender, &request),
             Message::Reminder(known) => rejoin::handle_reminder(cx, &mut self.takeovers, known),
             Message::Unwritable(revision) => cx.peers.set_unwritable(from, revision),
         }
@@ -817,11 +817,6 @@ impl Allocator {
     /// Changes the bootstrap mode, once the swarm's managers are known.
     pub(super) fn set_init(&mut self, init: Init) {
         self.cx.set_init(init);
-    }
-
-    /// Keeps the stakes where they are while an earlier version may have to read the journal.
-    pub(super) fn set_may_downgrade(&mut self, may_downgrade: bool) {
-        self.reserves.may_downgrade = may_downgrade;
     }
 
     /// Returns how many times a swarm network has gained a free address after swarm was refused one.

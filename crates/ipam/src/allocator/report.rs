@@ -172,15 +172,9 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
         ));
     }
 
-    // A host of an earlier version never changes its ring.
-    let outlook = if members.iter().all(|member| member.extension.is_some()) {
-        "the groups are merging"
-    } else {
-        "upgrade those hosts, and the groups will merge"
-    };
     Some(format!(
         "{range} was divided separately on {theirs}, so two groups of hosts allocate from it; \
-         {outlook}"
+         the groups are merging"
     ))
 }
 

@@ -42,8 +42,6 @@ pub(super) struct Reserves {
     /// The subnets of this host's networks, other than those on named segments.
     subnets: BTreeSet<IpNet>,
     shortages: BTreeMap<PoolRange, Shortage>,
-    /// Whether an earlier version may have to read the journal again, which rules out stakes.
-    pub(super) may_downgrade: bool,
 }
 
 /// A pool in which this peer is running low, and another one may be able to help.
@@ -130,13 +128,12 @@ impl Reserves {
 
     /// Gives a peer that is running low some addresses, if this one has more. No response is sent
     /// otherwise, since nothing is waiting for it.
-    pub(super) fn handle_request(&self, cx: &mut Context, to: Incarnation, asked: &ReserveRequest) {
+    pub(super) fn handle_request(cx: &mut Context, to: Incarnation, asked: &ReserveRequest) {
         let request = &asked.request;
         let (ring_subnet, range, _) = request.need;
         let may_donate = check_request(cx, to, request).is_ok()
             && check_can_donate(cx, to).is_ok()
-            && !is_in_flight(cx, to, request)
-            && (ring_subnet != STAKES || self.can_move_stakes(cx));
+            && !is_in_flight(cx, to, request);
         if !may_donate {
             return;
         }
@@ -176,9 +173,7 @@ impl Reserves {
                 subnets.extend(swarm_pools.map(|subnet| ScopedSubnet::from(*subnet)));
             }
             subnets.insert(cx.config().default_subnet.trunc().into());
-            if self.can_move_stakes(cx) {
-                pools.insert((STAKES, Range::of_net(&STAKES)));
-            }
+            pools.insert((STAKES, Range::of_net(&STAKES)));
         }
 
         for subnet in subnets {
@@ -194,12 +189,6 @@ impl Reserves {
             pools.extend(ranges.into_iter().map(|range| (ring_subnet, range)));
         }
         pools
-    }
-
-    /// Returns whether all peers understand stakes. One that does not would take over whole slots.
-    fn can_move_stakes(&self, cx: &Context) -> bool {
-        let mut peer_states = cx.ring_peers();
-        !self.may_downgrade && peer_states.all(|(_, peer_state)| peer_state.extension.is_some())
     }
 }
 
@@ -236,7 +225,7 @@ fn donors(cx: &Context, (ring_subnet, range): PoolRange, free: u128) -> Vec<Inca
     for (donor, peer_state) in cx.recipients() {
         let owned = peer_state.owned(&ring_subnet);
         let count: u128 = owned.within(range).map(Range::len).sum();
-        if count > free + 1 && peer_state.extension.is_some() {
+        if count > free + 1 {
             donors.push((count, donor));
         }
     }

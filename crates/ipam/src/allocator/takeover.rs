@@ -685,12 +685,6 @@ fn is_acceptable(cx: &Context, proposal: &TakeoverProposal) -> bool {
         return false;
     }
 
-    // An earlier version would take whole slots, of which other peers own parts.
-    let taker = cx.peers.view().get(&proposal.taker);
-    if taker.is_some_and(|taker| taker.extension.is_none()) && cx.ring_subnets().contains(&STAKES) {
-        return false;
-    }
-
     let absence = Tally::of_self(state).absence(&target);
     let is_timed_out = absence.is_some_and(|absence| cx.is_nearly_timed_out(&absence));
 

@@ -284,9 +284,7 @@ fn accept_transfers(
     let mut accepted = Vec::new();
     for transfer in &peer_state.transfers {
         let is_new = last_accepted.is_none_or(|last| transfer.number > last);
-        // An earlier version would keep using a stake that it has transferred.
-        let is_valid = transfer.range.is_within(&transfer.ring_subnet)
-            && (transfer.ring_subnet != STAKES || peer_state.excepted(transfer).is_some());
+        let is_valid = transfer.range.is_within(&transfer.ring_subnet);
         if transfer.to == me && is_new && is_valid {
             accepted.push(transfer.clone());
         }

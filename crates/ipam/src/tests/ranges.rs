@@ -39,7 +39,10 @@ fn share_arrives_unasked_and_is_stored() {
     assert_eq!(request_alone(&mut pair).unwrap(), "10.90.0.192");
 
     let snapshot = Entry::Snapshot(Box::new(pair.allocator(0).state().clone()));
-    assert_eq!(wire::decode_exact(&wire::encode(&snapshot)), Some(snapshot));
+    assert_eq!(
+        crate::journal::decode(&wire::encode(&snapshot)),
+        Some(snapshot)
+    );
 }
 
 #[test]

@@ -1,70 +1,18 @@
-//! Tests of stakes beside earlier versions and on disk, of lone hosts, and of swarm's failures.
+//! Tests of stakes on disk, of lone hosts, and of swarm's failures.
 
 use super::*;
 use crate::journal::Journal;
 use crate::stake::STAKES;
 
-/// Exchanges everything between two peers for ten seconds. `is_old` makes the second one look like
-/// an earlier version. Returns the time afterwards.
-fn converse(one: &mut Peer, two: &mut Peer, mut now: Instant, is_old: bool) -> Instant {
+/// Exchanges everything between two peers for ten seconds.
+fn converse(one: &mut Peer, two: &mut Peer, mut now: Instant) {
     for _ in 0..100 {
         now += 10 * STEP;
         one.wait_until(now);
         two.wait_until(now);
-        if is_old {
-            two.actions.iter_mut().for_each(strip_extension);
-        }
         one.deliver_to(two, now);
-        if is_old {
-            two.actions.iter_mut().for_each(strip_extension);
-        }
         two.deliver_to(one, now);
     }
-    now
-}
-
-fn strip_extension(action: &mut Action) {
-    if let Action::Mesh(MeshCommand::Publish(records)) = action
-        && let Some(value) = records.get(wire::RING_STATE_KEY)
-    {
-        let stripped = wire::encode(&wire::decode_ring_state(value).unwrap());
-        *records = [(wire::RING_STATE_KEY, stripped)].into_iter().collect();
-    }
-}
-
-fn has_stake(peer: &Peer) -> bool {
-    !peer.allocator.state().owned(&STAKES).is_empty()
-}
-
-#[test]
-fn stakes_move_only_once_every_host_has_been_upgraded_for_good() {
-    let (mut first, mut late, now) = late_bootstrap(Instant::now());
-    let now = converse(&mut first, &mut late, now, true);
-    assert!(!has_stake(&late));
-
-    let mut late = rebooted(&late, clock(2, Duration::from_secs(3600)), now);
-    late.allocator.handle_reachable(id(1), now);
-    first.allocator.store_recovered();
-    first.allocator.set_may_downgrade(true);
-    let now = converse(&mut first, &mut late, now, false);
-    assert!(!has_stake(&late));
-
-    first.allocator.set_may_downgrade(false);
-    converse(&mut first, &mut late, now, false);
-    assert!(has_stake(&first) && has_stake(&late));
-}
-
-/// An earlier version stores the ring states of upgraded hosts without their extensions.
-#[test]
-fn an_upgraded_host_does_not_mistake_its_stored_ring_states_for_a_lost_past() {
-    let (mut first, mut late, now) = late_bootstrap(Instant::now());
-    let now = converse(&mut first, &mut late, now, true);
-    let before = late.allocator.incarnation();
-
-    request_pool(&mut late, None, now).unwrap();
-    converse(&mut first, &mut late, now, false);
-    assert_eq!(late.allocator.incarnation(), before);
-    assert!(has_stake(&late));
 }
 
 #[test]
@@ -186,7 +134,7 @@ fn a_task_that_waits_for_an_address_is_reported_with_the_cause() {
     assert_eq!(late.allocator.swarm_recoveries(), 0);
 
     late.allocator.handle_reachable(id(1), later);
-    converse(&mut first, &mut late, later, false);
+    converse(&mut first, &mut late, later);
     assert_eq!(late.allocator.status().warnings, []);
     assert_eq!(late.allocator.swarm_recoveries(), 1);
 }

@@ -25,7 +25,7 @@ const FIRST_TIMED: u64 = 1 << 32;
 /// Returns the claim number of an endpoint that is created at `now`, since 1970. `rivals` are the
 /// known claims to its addresses.
 pub(super) fn of_new_endpoint(rivals: impl Iterator<Item = u64>, now: Duration) -> u64 {
-    match rivals.map(rank).max() {
+    match rivals.max() {
         // A faulty peer may have claimed `u64::MAX`.
         Some(highest) => highest.saturating_add(1),
         None => {
@@ -42,12 +42,12 @@ pub(super) fn is_displaced(endpoint: &Endpoint, peers: &Peers, segment: &Segment
         return false;
     }
 
-    let own = rank(endpoint.record(segment).claim);
+    let own = endpoint.record(segment).claim;
     let addresses = endpoint.spec.addresses();
     let mut rivals = addresses.flat_map(|one| peers.current_holders(segment, Address::Ip(one)));
 
     // An endpoint without a container may be left over from a failed start.
-    rivals.any(|rival| rival.record.container.is_some() && rank(rival.record.claim) > own)
+    rivals.any(|rival| rival.record.container.is_some() && rival.record.claim > own)
 }
 
 /// Returns the bridge ports of the [displaced](is_displaced) endpoints on a segment.
@@ -61,9 +61,9 @@ pub(super) fn displaced_ports(
     displaced.map(|endpoint| port_name(endpoint.id())).collect()
 }
 
-/// Orders claims. An endpoint without a time was created before its host's upgrade, so it is older
-/// than those that have one.
-fn rank(claim: u64) -> u64 {
+/// Converts a claim that 0c15458a or an earlier version has stored. Its endpoint was created before
+/// the upgrade, so it is older than those that have a time.
+pub(super) fn migrate(claim: u64) -> u64 {
     if claim < FIRST_TIMED {
         return 2 * AT_EPOCH + claim;
     }
@@ -79,12 +79,13 @@ mod tests {
         let at = |seconds, rivals: &[u64]| {
             of_new_endpoint(rivals.iter().copied(), Duration::from_secs(seconds))
         };
-        let (untimed, older) = (1, at(1_800_000_000, &[]));
+        let (untimed, older) = (migrate(1), at(1_800_000_000, &[]));
         let newer = at(1_800_000_001, &[]);
-        assert!(rank(untimed) > rank(older) && rank(older) > rank(newer));
+        assert!(untimed > older && older > newer);
+        assert_eq!(migrate(older), older);
 
         for rival in [untimed, older] {
-            assert!(rank(at(1_800_000_002, &[rival])) > rank(rival));
+            assert!(at(1_800_000_002, &[rival]) > rival);
         }
     }
 }

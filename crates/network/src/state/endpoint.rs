@@ -23,7 +23,7 @@ pub(super) struct Endpoint {
     /// The container's name, once Docker has reported it.
     pub(super) container: Option<String>,
     /// See [`EndpointRecord::claim`].
-    claim: u64,
+    pub(super) claim: u64,
     /// The container's MTU in bytes, set when it joins.
     pub(super) mtu: Option<u16>,
     /// The on-link routes that the container was given for this endpoint.

@@ -161,7 +161,9 @@ impl NetworkState {
 
         for endpoint in attachments.endpoints {
             if state.local.network(&endpoint.spec.network).is_some() {
-                state.add_endpoint(Endpoint::clone(&endpoint));
+                let mut endpoint = Endpoint::clone(&endpoint);
+                endpoint.claim = claims::migrate(endpoint.claim);
+                state.add_endpoint(endpoint);
             }
         }
         state
