@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fails unless each capture and each line of wire.txt is in the work tree exactly as it was first
+# Fails unless each capture, each layout and each line of wire.txt is in the work tree exactly as it was first
 # committed, counting from FIRST. See tests/golden/README.md.
 set -euo pipefail
 shopt -s inherit_errexit
@@ -7,6 +7,7 @@ shopt -s inherit_errexit
 # The first commit whose formats are promised. Unlike PREVIOUS_RELEASE, it never moves.
 FIRST=0c15458a
 STATE=tests/golden/state
+FORMATS=tests/golden/formats
 WIRE=tests/golden/wire.txt
 
 cd "$(dirname "$0")/.."
@@ -19,7 +20,7 @@ if ! git merge-base --is-ancestor $FIRST HEAD; then
   exit 1
 fi
 
-# Prints how a capture in the work tree differs from that in a commit.
+# Prints how a capture or a layout in the work tree differs from that in a commit.
 capture_changes() { # COMMIT CAPTURE
   local pinned file
   pinned=$(git ls-tree -r --name-only "$1" -- "$2")
@@ -41,7 +42,7 @@ state_changes() { # COMMIT...
   local commit captures capture
   local -A is_checked=()
   for commit in "$@"; do
-    captures=$(git ls-tree --name-only "$commit" -- $STATE/)
+    captures=$(git ls-tree --name-only "$commit" -- $STATE/ $FORMATS/)
     for capture in $captures; do
       [[ -v is_checked[$capture] ]] || capture_changes "$commit" "$capture"
       is_checked[$capture]=yes
@@ -59,11 +60,11 @@ wire_changes() { # COMMIT...
     END { for (name in pinned) if (!(name in is_present)) print FILENAME ": the line " name " was removed" }' - $WIRE
 }
 
-later=$(git rev-list --full-history --topo-order --reverse $FIRST..HEAD -- $STATE $WIRE)
+later=$(git rev-list --full-history --topo-order --reverse $FIRST..HEAD -- $STATE $FORMATS $WIRE)
 mapfile -t commits <<<"$FIRST${later:+$'\n'$later}"
 changes=$(state_changes "${commits[@]}"; wire_changes "${commits[@]}")
 if [[ -n $changes ]]; then
   echo "$changes" >&2
-  echo 'Golden files must not change: restore them, and add a new capture or a new line instead.' >&2
+  echo 'Golden files must not change: restore them, and add a new capture, format or line instead.' >&2
   exit 1
 fi

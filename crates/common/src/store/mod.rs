@@ -17,9 +17,9 @@
 //!
 //! # Versions
 //!
-//! A file in any format but the first is an object with the format's number in the field `version`.
-//! The first format has no such field, so that earlier releases can read it too. A file in a later
-//! format than [`FORMAT_VERSION`] is neither loaded nor replaced.
+//! Each document has a format of its own, which is 1 unless `RAISED_FORMATS` lists it. A file in any
+//! other format is an object with the number in the field `version`. A file in a later format than
+//! this release's is neither loaded nor replaced.
 
 mod damage;
 pub mod migration;
@@ -43,8 +43,17 @@ use self::damage::{Problem, Problems};
 use crate::task::run_blocking;
 use crate::warnings::Warning;
 
-/// The format of all documents that this release reads and writes.
-pub const FORMAT_VERSION: u64 = 1;
+/// The documents whose format is not the first, with its number.
+const RAISED_FORMATS: &[(&str, u64)] = &[
+    #[cfg(test)]
+    ("raised", 2),
+];
+
+/// Returns the format in which this release writes the document `name`.
+pub fn format_of(name: &str) -> u64 {
+    let raised = RAISED_FORMATS.iter().find(|(other, _)| *other == name);
+    raised.map_or(1, |(_, format)| *format)
+}
 
 /// An error from loading, saving or removing a document.
 #[derive(Debug, Error)]
@@ -77,7 +86,7 @@ pub enum StoreError {
     /// A later release has written the document. The file has not been modified.
     #[error(
         "the state file {path} has format {version}, but this version reads only format \
-         {FORMAT_VERSION}; run `weave launch` with the later version that has written it",
+         {supported}; run `weave launch` with the later version that has written it",
         path = path.display()
     )]
     Newer {
@@ -85,6 +94,8 @@ pub enum StoreError {
         path: PathBuf,
         /// The file's format.
         version: u64,
+        /// The format that this release writes.
+        supported: u64,
     },
     /// A document that a host cannot work without is unreadable.
     #[error(
@@ -366,8 +377,19 @@ impl Store {
     }
 
     fn save<T: Serialize + ?Sized>(&self, name: &str, document: &T) -> Result<(), StoreError> {
+        #[derive(Serialize)]
+        struct Marked<'a, T: ?Sized> {
+            version: u64,
+            #[serde(flatten)]
+            document: &'a T,
+        }
+
         let path = self.path(name);
-        let text = serde_json::to_vec_pretty(document).map_err(|source| StoreError::Malformed {
+        let text = match format_of(name) {
+            1 => serde_json::to_vec_pretty(document),
+            version => serde_json::to_vec_pretty(&Marked { version, document }),
+        };
+        let text = text.map_err(|source| StoreError::Malformed {
             path: path.clone(),
             source,
         })?;
@@ -421,20 +443,26 @@ impl Store {
     }
 }
 
-/// Fails if `text` is marked with a later format than [`FORMAT_VERSION`].
+/// Fails if `text` is marked with a later format than this release's for the file at `path`.
 fn check_version(path: &Path, text: &[u8]) -> Result<(), StoreError> {
     #[derive(Deserialize)]
     struct Marked {
         version: u64,
     }
 
+    let supported = format_of(&path.file_stem().unwrap_or_default().to_string_lossy());
+
     // Serde would also take a list of one number for the struct.
     if text.trim_ascii_start().starts_with(b"{")
         && let Ok(Marked { version }) = serde_json::from_slice(text)
-        && version > FORMAT_VERSION
+        && version > supported
     {
         let path = path.to_owned();
-        return Err(StoreError::Newer { path, version });
+        return Err(StoreError::Newer {
+            path,
+            version,
+            supported,
+        });
     }
     Ok(())
 }

@@ -163,3 +163,18 @@ fn a_newer_document_is_neither_loaded_nor_replaced() {
     assert!(store.warnings()[0].is_outage);
     assert_eq!(fs::read_to_string(store.path("any")).unwrap(), newer);
 }
+
+#[test]
+fn a_raised_format_is_written_into_its_own_file_only() {
+    const RAISED: Document<serde_json::Value, Report> = Document::new("raised");
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::at(dir.path());
+
+    RAISED.save(&store, &serde_json::json!({"a": 1})).unwrap();
+    let stored = RAISED.load(&store).unwrap();
+    assert_eq!(stored, serde_json::json!({"version": 2, "a": 1}));
+    store.check_versions().unwrap();
+
+    fs::copy(store.path("raised"), store.path("other")).unwrap();
+    store.check_versions().unwrap_err();
+}
