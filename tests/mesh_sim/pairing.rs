@@ -11,6 +11,9 @@ impl Sim {
         let [Some(one), Some(two)] = nodes.map(|node| node.state.invitations()) else {
             return [Refusal::PasswordMismatch, Refusal::PasswordMismatch];
         };
+        if !one.greets(nodes[1].id) || !two.greets(nodes[0].id) {
+            return [Refusal::PasswordMismatch, Refusal::PasswordMismatch];
+        }
 
         let from_one = one.answer(nodes[1].id, &two.greet(nodes[0].id, "two"));
         let from_two = two.answer(nodes[0].id, &one.greet(nodes[1].id, "one"));
@@ -45,6 +48,20 @@ impl Sim {
         node.stored.clear();
         node.cached.clear();
         node.lapsed.clear();
+    }
+
+    /// Stops a node, and restores a backup that has its identity and its peers, but no key yet.
+    fn restore_keyless_backup(&mut self, index: usize, members: &[usize]) {
+        let Node { seed, id, .. } = self.nodes[index];
+        self.reset(index);
+
+        let members = members.iter().map(|&member| self.nodes[member].id);
+        let members = members
+            .filter(|member| *member != self.nodes[index].id)
+            .collect();
+        let pairing = Pairing::new(self.key(index), members);
+        let node = &mut self.nodes[index];
+        (node.seed, node.id, node.pairing) = (seed, id, Some(pairing));
     }
 
     /// Starts or restarts a node with these targets.
@@ -314,4 +331,50 @@ fn a_chosen_password_is_never_handed_out() {
     sim.start_naming(guest, &[one]);
     sim.run(ms(30_000));
     sim.assert_outside(guest, &[one, two]);
+}
+
+/// Whatever has happened to the key since, such a backup readmits a member and nobody else.
+#[test]
+fn a_backup_from_before_pairing_restores_exactly_the_members() {
+    for seed in 0..scaled(200).max(8) {
+        let mut sim = empty(seed);
+        let hosts @ [one, two, restored, removed] = sim.paired();
+        sim.run(ms(6000));
+
+        let mut changes = ["remove", "password", "password"];
+        changes.shuffle(&mut sim.rng);
+        let count = sim.rng.random_range(1..=changes.len());
+        for change in &changes[..count] {
+            let author = *pick(&mut sim.rng, &[one, two]);
+            if *change == "remove" {
+                sim.remove(author, &[removed]);
+            } else {
+                let keep = hosts.map(|host| sim.nodes[host].id).into();
+                let (key, state) = (PasswordKey(sim.rng.random()), &mut sim.nodes[author].state);
+                state.rotate(key, &keep, &[].into(), sim.now).unwrap();
+                sim.drain(author);
+            }
+            sim.run(ms(6000));
+        }
+
+        let key = sim.key(one);
+        let stranger = sim.add_machine();
+        let mut outside = vec![stranger];
+        sim.restore_keyless_backup(restored, &hosts);
+        sim.start_naming(restored, &[one, two]);
+        sim.start_naming(stranger, &hosts);
+        let mut members = hosts.to_vec();
+        if changes[..count].contains(&"remove") {
+            outside.extend(members.pop());
+            sim.restore_keyless_backup(removed, &hosts);
+            sim.start_naming(removed, &hosts);
+        }
+
+        sim.expect_mesh_of(&members, 60);
+        sim.run(ms(30_000));
+        assert_eq!([sim.key(one), sim.key(restored)], [key.clone(), key]);
+        for host in outside {
+            sim.assert_outside(host, &members);
+        }
+    }
 }

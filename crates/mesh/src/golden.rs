@@ -336,6 +336,7 @@ fn a_later_version_pairs() {
         is_shared: true,
     };
     credentials.invitations = Some(Invitations {
+        has_password: false,
         peers: [PeerId::of_public_key(&static_public_key())].into(),
         offer: offer.clone(),
     });

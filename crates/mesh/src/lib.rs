@@ -69,7 +69,7 @@ pub use self::index::{Found, Index};
 pub use self::password::RemovedHost;
 pub use self::password::pairing::WaitingHost;
 pub use self::peers::{FAILURE_TIMEOUT, PathCondition};
-pub use self::persistence::check_state;
+pub use self::persistence::{check_state, peers_before_pairing};
 pub use self::records::{Change, Records};
 pub use self::router::SendError;
 pub use self::state::{PublishError, RotateError};

@@ -113,6 +113,15 @@ pub fn check_state(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Returns the nicknames of the known peers, if the state is that of a version without pairing.
+pub fn peers_before_pairing(store: &Store) -> Vec<String> {
+    if TRUST.load(store).is_ok_and(|trust| trust.pairing.is_some()) {
+        return Vec::new();
+    }
+    let name = |peer: KnownPeer| peer.nickname.unwrap_or_else(|| peer.id.to_string());
+    PEERS.load(store).into_iter().map(name).collect()
+}
+
 /// Writes the state to disk after every change, retrying on failure. Calls `on_saved` with each
 /// state that is on disk.
 ///
@@ -260,6 +269,11 @@ mod tests {
         tokio::time::sleep(RETRY_DELAY).await;
         assert!(!store.warnings()[0].is_outage);
         check_state(&store).unwrap();
+    }
+
+    #[test]
+    fn captured_keys_load_whole() {
+        weave_common::golden::assert_loads_whole::<Trust>("f0543944", TRUST.name());
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Trust {
     pub(super) fn has_chosen_password(&self) -> bool {
         let pairing = self.pairing.as_ref();
         let keyring = pairing.and_then(|pairing| self.keyring_of(pairing.key()));
-        keyring.is_some_and(|keyring| keyring.has_replaced_generated_key())
+        keyring.is_some_and(|keyring| keyring.replaced_generated_key().is_some())
     }
 
     /// Returns whether the previous instance used `key`, or a keyring in its place.

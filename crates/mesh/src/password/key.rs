@@ -134,7 +134,7 @@ impl PasswordKey {
     }
 
     /// Returns whether this is the key of a mesh for which nobody has chosen a password.
-    pub(crate) fn is_generated(&self) -> bool {
+    pub fn is_generated(&self) -> bool {
         self.0.starts_with(&GENERATED)
     }
 

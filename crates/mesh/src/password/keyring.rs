@@ -224,9 +224,9 @@ impl Keyring {
         &self.origin
     }
 
-    /// Returns whether a chosen password has replaced a generated key.
-    pub(crate) fn has_replaced_generated_key(&self) -> bool {
-        self.origin.is_generated() && !self.key().is_generated()
+    /// Returns the generated key with which the mesh began, if a chosen password has replaced it.
+    pub(crate) fn replaced_generated_key(&self) -> Option<&PasswordKey> {
+        (self.origin.is_generated() && !self.key().is_generated()).then_some(&self.origin)
     }
 
     /// Returns the value with which `peer` shows that it has the latest rotation. The value is

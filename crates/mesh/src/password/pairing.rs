@@ -7,6 +7,10 @@
 //! An invitation is for an identity. A host invites the first identity that it finds at each of
 //! its targets, those that other members have invited, and the members themselves. A new key
 //! therefore spreads through a mesh by further pairings, even to hosts that are offline now.
+//!
+//! A member that has kept its identity can always return, even from a backup that predates the key.
+//! A mesh that has chosen a password since then still pairs with the members that its keyring lists.
+//! It offers them the key that it began with, and they catch up from there like any other member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -45,6 +49,8 @@ pub struct Pairing {
 pub struct Invitations {
     pub(crate) peers: BTreeSet<PeerId>,
     pub(crate) offer: Offer,
+    /// Whether the mesh has a password by now, and so pairs with nobody but `peers`.
+    pub(crate) has_password: bool,
 }
 
 /// The first message of pairing, which either side may send to a stranger.
@@ -169,6 +175,11 @@ impl Pairing {
 }
 
 impl Invitations {
+    /// Returns whether to greet `peer`. Otherwise it is told that the passwords differ.
+    pub fn greets(&self, peer: PeerId) -> bool {
+        !self.has_password || self.peers.contains(&peer)
+    }
+
     /// Returns the greeting for `peer` from a host with this nickname.
     pub fn greet(&self, peer: PeerId, nickname: &str) -> Greeting {
         let is_invited = self.peers.contains(&peer);
@@ -191,6 +202,7 @@ impl Invitations {
                 Err(Refusal::PasswordMismatch)
             }
             (true, true) => Ok(&self.offer),
+            _ if self.has_password => Err(Refusal::PasswordMismatch),
             (true, false) => Err(Refusal::WaitingHere),
             (false, true) => Err(Refusal::WaitingThere {
                 nickname: sanitise(&theirs.nickname),

@@ -481,6 +481,7 @@ impl Handshake {
                 // The other side does not pair, so it has a password.
                 Refusal::PasswordMismatch
                     if matches!(phase, Phase::Greeting)
+                        && self.has_generated_key()
                         && self.local.passwords.configured.is_none() =>
                 {
                     Err(Refusal::PasswordMissingHere)
@@ -517,16 +518,11 @@ impl Handshake {
     ) -> Result<Phase, Refusal> {
         let has_password_here = !exchanges.is_empty();
         let has_password_there = !hello.elements.is_empty();
-        let is_generated = self
-            .passwords
-            .first()
-            .is_some_and(PasswordKey::is_generated);
 
         match (has_password_here, has_password_there) {
             (true, true) => self.send_confirm(exchanges, &hello.elements),
-            (true, false) if !is_generated => Err(Refusal::PasswordMissingThere),
-            (true, false) if hello.proof.is_some() => Err(Refusal::OutsideSwarmHere),
-            (true, false) => Err(Refusal::OpenThere),
+            (true, false) if !self.has_generated_key() => Err(Refusal::PasswordMissingThere),
+            (true, false) => Err(Refusal::OutsideSwarmHere),
             (false, true) => Ok(Phase::Refuse),
             (false, false) => {
                 let peer = PeerId::of_public_key(&self.remote_key);
@@ -539,12 +535,19 @@ impl Handshake {
         }
     }
 
+    fn has_generated_key(&self) -> bool {
+        self.passwords
+            .first()
+            .is_some_and(PasswordKey::is_generated)
+    }
+
     /// Starts to pair with a peer that has another key, if this host pairs.
     fn send_greeting(&mut self) -> Result<Phase, Refusal> {
+        let peer = PeerId::of_public_key(&self.remote_key);
         let invitations = self.local.invitations.as_ref();
+        let invitations = invitations.filter(|invitations| invitations.greets(peer));
         let invitations = invitations.ok_or(Refusal::PasswordMismatch)?;
 
-        let peer = PeerId::of_public_key(&self.remote_key);
         let greeting = invitations.greet(peer, &self.local.details.nickname);
         self.send(&HandshakeMessage::Greeting(greeting))?;
         Ok(Phase::Greeting)
@@ -853,6 +856,7 @@ pub(crate) mod tests {
         let mut host = Credentials::clone(&credentials(None));
         host.passwords.stored = Some(key.clone());
         host.invitations = Some(Invitations {
+            has_password: false,
             peers: BTreeSet::new(),
             offer: Offer {
                 key,

@@ -21,7 +21,9 @@ impl MeshState {
 
     /// Returns what a handshake needs in order to pair, or `None` if this host does not pair now.
     pub fn invitations(&self) -> Option<Invitations> {
-        let pairing = self.active_pairing()?;
+        let Some(pairing) = self.active_pairing() else {
+            return self.invitations_with_password();
+        };
         let passwords = self.members.roster.passwords();
 
         // Until the keyring arrives, this host cannot tell which hosts the key is meant to exclude.
@@ -38,7 +40,28 @@ impl MeshState {
             key: pairing.key().clone(),
             is_shared: !pairing.members().is_empty() || passwords.configured.is_some(),
         };
-        Some(Invitations { peers, offer })
+        Some(Invitations {
+            peers,
+            offer,
+            has_password: false,
+        })
+    }
+
+    /// Invites the members that a paired mesh has kept since it chose a password.
+    fn invitations_with_password(&self) -> Option<Invitations> {
+        let keyring = self.members.roster.keyring()?;
+        let key = keyring.replaced_generated_key()?.clone();
+
+        let mut peers = self.pairing.as_ref()?.members().clone();
+        peers.retain(|peer| keyring.lists(*peer));
+        Some(Invitations {
+            peers,
+            offer: Offer {
+                key,
+                is_shared: true,
+            },
+            has_password: true,
+        })
     }
 
     /// Handles a handshake that ended without a session after `peer` had proved its identity.
@@ -279,7 +302,7 @@ impl MeshState {
         let Some(ours) = self.invitations().filter(|ours| ours.peers.contains(&peer)) else {
             return;
         };
-        let yields = ours.offer.yields_to(theirs);
+        let yields = !ours.has_password && ours.offer.yields_to(theirs);
         info!(%peer, takes_key = yields, "paired with a host");
 
         self.update_pairing(now);
