@@ -277,6 +277,8 @@ fn open(
 mod tests {
     use std::os::fd::{AsFd, AsRawFd};
 
+    use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+    use nix::unistd::Pid;
     use weave_linux::testing::sh;
 
     use super::*;
@@ -284,6 +286,11 @@ mod tests {
     /// Returns what probes that should be dropped get over IPv4 and IPv6, from a destination in
     /// whose namespace `script` has run. Each is sent before and after the address is resolved.
     fn responses(script: &str) -> Vec<Response> {
+        // On a busy machine, a packet on another CPU could overtake the probe.
+        let mut cpus = CpuSet::new();
+        cpus.set(sched_getcpu().unwrap()).unwrap();
+        sched_setaffinity(Pid::from_raw(0), &cpus).unwrap();
+
         let [source, destination] = [(); 2].map(|()| NetNs::anonymous().unwrap());
         let descriptor = destination.as_fd().as_raw_fd();
         let path = format!("/proc/{}/fd/{descriptor}", std::process::id());
