@@ -121,7 +121,16 @@
           changed_when: false
           failed_when: false
 
-        - name: Stop if it has failed
+        - name: Refuse to take a running host out of its mesh
+          when: >-
+            'weave_running' in group_names
+            and (_weave_preview.stdout | default('{}', true) | from_json).password_differs | default(false)
+          ansible.builtin.fail:
+            msg: >-
+              Nothing was changed, because weave_password is not the password of {{ inventory_hostname }}. Correct it with
+              `weave password` on a member, or run `weave reset` on this host if it is to join anew.
+
+        - name: Stop if it has failed, or the launch would do harm
           when: _weave_preview.rc != 0
           ansible.builtin.fail:
             msg: "{{ _weave_preview.stderr }}"
@@ -133,13 +142,6 @@
             path: "{{ _weave_staged }}"
             state: absent
           changed_when: false
-
-    - name: Refuse to take a running host out of its mesh
-      when: "'weave_running' in group_names and (_weave_preview.stdout | from_json).password_differs"
-      ansible.builtin.fail:
-        msg: >-
-          Nothing was changed, because weave_password is not the password of {{ inventory_hostname }}. Correct it with
-          `weave password` on a member, or run `weave reset` on this host if it is to join anew.
 
     # The plugin has its own copy, so this does not disturb it.
     - name: Install the command
@@ -153,6 +155,7 @@
       ansible.builtin.debug:
         msg:
           would have: "{{ (_weave_preview.stdout | from_json).changes }}"
+          would accept: "{{ (_weave_preview.stdout | from_json).findings | default([]) | map(attribute='message') }}"
       changed_when: true
 
 - name: Launch one host at a time, and stop at the first failure

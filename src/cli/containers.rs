@@ -11,7 +11,7 @@ use weave_docker::engine::{Engine, EngineError};
 use super::client::Client;
 use super::lifecycle::docker_host::DockerHost;
 use super::lifecycle::install;
-use super::lifecycle::refusals::has_our_driver;
+use super::lifecycle::install::has_our_driver;
 use super::process::offered_command;
 use crate::status::render::Section;
 

@@ -9,12 +9,13 @@ use serde::Serialize;
 use weave_common::text::printable;
 
 use super::error::CommandError;
+use super::lifecycle::harms::{self, Harm};
 use super::terminal;
 
-/// The changes that a successful command has made, or that a dry run has found.
+/// The changes that a command has made, or that a dry run has found.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct CommandOutcome {
-    changed: bool,
+    pub(super) changed: bool,
     /// A phrase for each change, such as "stopped the plugin".
     changes: Vec<String>,
     /// The addresses that a command such as `weave expose` has affected, in CIDR notation.
@@ -29,6 +30,12 @@ pub(super) struct CommandOutcome {
     /// The hosts that have yet to learn of a removal or a new password.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pending_hosts: Option<Vec<String>>,
+    /// What `weave launch` has found that it would harm.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) findings: Option<Vec<Harm>>,
+    /// Whether the findings make the command fail.
+    #[serde(skip)]
+    pub(super) is_refused: bool,
     /// Whether the changes were only planned.
     #[serde(skip)]
     pub(super) is_dry_run: bool,
@@ -58,6 +65,14 @@ impl CommandOutcome {
         self.addresses = Some(addresses);
         self
     }
+
+    /// Returns how the command ends, once the outcome has been printed.
+    fn result(&self) -> Result<(), CommandError> {
+        match &self.findings {
+            Some(findings) if self.is_refused => Err(harms::refusal(findings)),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Runs `command` and prints its outcome.
@@ -74,7 +89,8 @@ pub(super) async fn report(
 
         let outcome = command.await?;
         let text = serde_json::to_string(&outcome).map_err(io::Error::from)?;
-        return Ok(writeln!(stdout, "{text}")?);
+        writeln!(stdout, "{text}")?;
+        return outcome.result();
     }
 
     let outcome = command.await?;
@@ -85,7 +101,7 @@ pub(super) async fn report(
     };
 
     let mut text = String::new();
-    if !outcome.changed {
+    if !outcome.changed && !outcome.is_refused {
         text += nothing;
     }
     for change in &outcome.changes {
@@ -97,5 +113,6 @@ pub(super) async fn report(
         eprint!("{text}");
         return Ok(());
     }
-    Ok(terminal::print(&text)?)
+    terminal::print(&text)?;
+    outcome.result()
 }

@@ -478,7 +478,7 @@ fn start_catalog(
             durable: context.store.clone(),
             runtime: context.runtime_store.clone(),
         },
-        directory: context.paths.run().join("weave/catalog"),
+        directory: context.paths.catalogs(),
         warnings: context.warnings.clone(),
     };
     Catalog::start(dependencies, tasks)

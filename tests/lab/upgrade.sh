@@ -37,13 +37,15 @@ FROM_BINARY=$(realpath -e "$FROM_BINARY")
 export FROM_BINARY
 ! cmp -s "$FROM_BINARY" "$BUNDLE/rootfs/weave" || fail "$FROM_BINARY and $BUNDLE/rootfs/weave are the same program"
 
-# Only the hosts of 766e36a1 must be upgraded together. Its version number is that of later builds,
-# but its manual lacks the codes of the warnings.
-if "$FROM_BINARY" help host-isolated >/dev/null 2>&1; then
-  parts=('rolling swarm secret-password' open_mesh 'rolling standalone secret-password' unnoticed chosen_network reservations name_owners)
+# Hosts of 0c15458a and earlier must be upgraded together. Their version names no commit.
+if [[ $("$FROM_BINARY" --version) == *+* ]]; then
+  export FORCE=
+  parts=('rolling swarm secret-password' 'rolling standalone' unnoticed name_owners)
 else
-  parts=('together swarm' 'together standalone' open_mesh chosen_network reservations)
+  export FORCE=--force
+  parts=('together swarm' 'together standalone' open_mesh harms)
 fi
+parts+=(reservations backup chosen_network)
 
 selected=$(printf '%s\n' "${parts[@]}" | nl -w 1 | grep -F -- "${TEST:-}") || fail "no part has '$TEST' in its name"
 export -f run_part

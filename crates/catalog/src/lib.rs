@@ -23,10 +23,12 @@ mod table;
 #[cfg(test)]
 mod testing;
 
-pub use self::listing::{Listed, Listing};
+pub use self::listing::{Clash, Listed, Listing};
 pub use self::prefixes::{CATALOG, Prefixes};
 pub use self::publication::{Network, Publication, Withheld, select_labels};
 pub use self::record::{Entry, Health, Port};
+pub use self::seniority::first_clashes;
 pub use self::shell::{Catalog, Dependencies};
+pub use self::socket::SOCKET_NAME;
 pub use self::status::{CatalogStatus, ListedStatus};
 pub use self::table::{KnownHosts, Table};

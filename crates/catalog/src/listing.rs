@@ -43,11 +43,12 @@ pub struct Listing {
 
 /// Two containers that must not both define one of Traefik's names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Clash {
+pub struct Clash {
     /// The name, as in `http.routers.shop`.
     pub name: String,
     /// The container that prevails; `None` while its project is absent.
     pub first: Option<Arc<Listed>>,
+    /// The other container.
     pub withheld: Arc<Listed>,
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use weave_common::types::PeerId;
 
 use crate::listing::{Clash, Listed, Listing};
 use crate::record::Entry;
@@ -39,15 +40,25 @@ struct Definition<'a> {
     options: BTreeMap<String, &'a str>,
 }
 
+/// The definitions of each name, such as `http.routers.shop`, most senior container first.
+type Definitions<'a> = BTreeMap<String, Vec<Definition<'a>>>;
+
 impl Seniority {
     /// Moves the containers that clash with an earlier project from the listing to its clashes.
     pub(crate) fn apply(&mut self, listing: &mut Listing, now: u64) {
+        let by_name = definitions(listing.containers.values(), &listing.juniors);
+        let clashes = self.judge(&by_name, now);
+        listing.containers.retain(|id, _| !clashes.contains_key(id));
+        listing.clashes = clashes.into_values().collect();
+    }
+
+    /// Updates the places, and returns the clashes by the ID of the container to withhold.
+    fn judge(&mut self, by_name: &Definitions<'_>, now: u64) -> BTreeMap<String, Clash> {
         let mut clashes = BTreeMap::new();
-        let by_name = definitions(listing);
         self.0
             .retain(|name, places| places.len() > 1 || by_name.contains_key(name));
 
-        for (name, definitions) in &by_name {
+        for (name, definitions) in by_name {
             let parties = Vec::from_iter(definitions.iter().map(Definition::party));
             let places = self.0.entry(name.clone()).or_default();
             update(places, &parties, now);
@@ -61,10 +72,17 @@ impl Seniority {
                 });
             }
         }
-
-        listing.containers.retain(|id, _| !clashes.contains_key(id));
-        listing.clashes = clashes.into_values().collect();
+        clashes
     }
+}
+
+/// Returns the clashes among containers that no catalog has ranked yet.
+pub fn first_clashes(containers: &[Arc<Listed>]) -> Vec<Clash> {
+    let by_name = definitions(containers, &BTreeSet::new());
+    Seniority::default()
+        .judge(&by_name, 0)
+        .into_values()
+        .collect()
 }
 
 impl Definition<'_> {
@@ -168,13 +186,14 @@ fn update(places: &mut Vec<Place>, parties: &[String], now: u64) {
     }
 }
 
-/// Returns the definitions of each name, such as `http.routers.shop`, most senior container first.
-fn definitions(listing: &Listing) -> BTreeMap<String, Vec<Definition<'_>>> {
-    let mut containers = Vec::from_iter(listing.containers.values());
+/// Collects the definitions. `juniors` are the containers that are withheld on their own host.
+fn definitions<'a>(
+    containers: impl IntoIterator<Item = &'a Arc<Listed>>,
+    juniors: &BTreeSet<(PeerId, String)>,
+) -> Definitions<'a> {
+    let mut containers = Vec::from_iter(containers);
     containers.sort_by_key(|listed| {
-        let is_junior = listing
-            .juniors
-            .contains(&(listed.owner, listed.entry.id.clone()));
+        let is_junior = juniors.contains(&(listed.owner, listed.entry.id.clone()));
         (is_junior, listed.entry.started)
     });
 

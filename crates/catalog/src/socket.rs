@@ -24,7 +24,8 @@ use crate::api::Api;
 use crate::listing::Listing;
 use crate::record::is_valid_name;
 
-const FILE_NAME: &str = "docker.sock";
+/// The name of the socket in its network's directory.
+pub const SOCKET_NAME: &str = "docker.sock";
 
 /// Maximum length of a network's name in bytes. It becomes part of a name in the descriptor store,
 /// which allows 255.
@@ -64,7 +65,7 @@ impl Socket {
         }
         let directory = root.join(network);
         fs::create_dir_all(&directory)?;
-        let path = directory.join(FILE_NAME);
+        let path = directory.join(SOCKET_NAME);
         // No network's name starts with a dot.
         let original = root.join(format!(".{network}.sock"));
 
@@ -185,7 +186,7 @@ mod tests {
 
         Socket::open(root.path(), "web").unwrap().remove();
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
-        symlink(&victim, directory.join(FILE_NAME)).unwrap();
+        symlink(&victim, directory.join(SOCKET_NAME)).unwrap();
 
         let socket = Socket::open(root.path(), "web").unwrap();
         let file = fs::symlink_metadata(&socket.path).unwrap();

@@ -87,6 +87,11 @@ impl Paths {
         self.root.join("run/weave/log")
     }
 
+    /// Returns the directory that has a subdirectory with a socket for each network's catalog.
+    pub fn catalogs(&self) -> PathBuf {
+        self.root.join("run/weave/catalog")
+    }
+
     /// Returns the Docker Engine API socket, by default `/run/docker.sock`.
     pub fn docker_socket(&self) -> PathBuf {
         match &self.docker_socket {

@@ -58,7 +58,7 @@ pub use self::acl::Bridges;
 pub use self::answer::Subnets;
 use self::answer::Zone;
 use self::claims::Claims;
-pub use self::claims::{CLAIMS_DOCUMENT, DataHolder, NameTaken, NewContainer};
+pub use self::claims::{CLAIMS_DOCUMENT, DataHolder, NameTaken, NewContainer, stored_claims};
 use self::counters::Counters;
 use self::demand::{Demand, Holder};
 pub use self::hold::Endpoints;

@@ -79,6 +79,16 @@ pub struct Unidentified {
     files: io::Error,
 }
 
+/// Returns whether Weave Net has to know which of a container's labels come from its image.
+pub fn depends_on_image(labels: &ContainerLabels) -> bool {
+    let is_set = |(key, places): &(&str, &[Place])| {
+        places.contains(&Place::ContainerLabel) && labels.has(key)
+    };
+    KEYS.iter().any(is_set)
+        || Workload::depends_on_image(labels)
+        || !unknown(Place::ContainerLabel, labels.keys()).is_empty()
+}
+
 impl Workloads {
     /// Creates a handle. `is_connected` reports whether the Engine's API is up, and `store`
     /// contains the labels of images.
@@ -176,6 +186,15 @@ impl Workloads {
         .await
     }
 
+    /// Returns the tasks whose service has one of our labels.
+    ///
+    /// # Errors
+    /// Fails if swarm's database cannot be read.
+    pub async fn mislabelled_tasks(&self) -> io::Result<MislabelledTasks> {
+        let files = self.files.clone();
+        blocking(move || MislabelledTasks::read(&files.root())).await
+    }
+
     /// Returns the workload of a container, given its name, its labels and its image.
     ///
     /// # Errors
@@ -199,13 +218,7 @@ impl Workloads {
         labels: &ContainerLabels,
         image: &ContainerImage,
     ) -> Result<ContainerLabels, EngineError> {
-        let is_set = |(key, places): &(&str, &[Place])| {
-            places.contains(&Place::ContainerLabel) && labels.has(key)
-        };
-        if !KEYS.iter().any(is_set)
-            && !Workload::depends_on_image(labels)
-            && unknown(Place::ContainerLabel, labels.keys()).is_empty()
-        {
+        if !depends_on_image(labels) {
             // No label could grant anything or cause a warning, so the image makes no difference.
             return Ok(labels.assume_own());
         }

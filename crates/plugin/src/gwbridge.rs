@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use weave_common::task::{blocking, run_blocking};
 use weave_common::types::NetworkId;
 use weave_docker::address_pools;
 use weave_docker::engine::dockerd::{self, BridgeDefaults};
-use weave_docker::engine::{EngineError, found};
+use weave_docker::engine::{EngineError, Network, found};
 use weave_docker::ports::{self, PortMapping};
 use weave_linux::interfaces::{self, GWBRIDGE};
 use weave_linux::ip_version::LINK_LOCAL;
@@ -58,25 +57,76 @@ pub(super) struct Binding {
     host_port: u16,
 }
 
+impl Binding {
+    fn mapping(&self) -> PortMapping {
+        let protocol = match self.proto {
+            17 => "udp",
+            132 => "sctp",
+            _ => "tcp",
+        };
+        PortMapping::new(protocol, &self.host_ip, self.host_port, self.port)
+    }
+}
+
 /// Why a container's ports would or might be more open than on a bridge network, with the remedy.
 #[derive(Debug, PartialEq, Eq, Error)]
+#[error("{}; {}", self.explain().0, self.explain().1)]
 pub(super) enum OpenPorts {
-    #[error(
-        "IPv6 clients of the container's ports would appear as a local IPv4 address, which servers \
-         tend to trust, because {GWBRIDGE} has no IPv6; {0}, or put 0.0.0.0: in front of each \
-         port"
-    )]
     HiddenClients(String),
-    #[error(
-        "the container's ports would be open at all addresses, because {GWBRIDGE} ignores the \
-         default {HOST_BINDING} in daemon.json; put an address in front of each port, or {0}"
-    )]
     Unbound(String),
-    #[error(
-        "cannot tell at which address Docker publishes the container's ports by default: {0}; \
-         correct that, or put an address in front of each port"
-    )]
     UnknownDefault(String),
+}
+
+impl OpenPorts {
+    /// Returns the cause and the remedy.
+    pub(super) fn explain(&self) -> (String, String) {
+        match self {
+            Self::HiddenClients(remedy) => (
+                format!(
+                    "IPv6 clients of the container's ports would appear as a local IPv4 address, \
+                     which servers tend to trust, because {GWBRIDGE} has no IPv6"
+                ),
+                format!("{remedy}, or put 0.0.0.0: in front of each port"),
+            ),
+            Self::Unbound(remedy) => (
+                format!(
+                    "the container's ports would be open at all addresses, because {GWBRIDGE} \
+                     ignores the default {HOST_BINDING} in daemon.json"
+                ),
+                format!("put an address in front of each port, or {remedy}"),
+            ),
+            Self::UnknownDefault(cause) => (
+                format!(
+                    "cannot tell at which address Docker publishes the container's ports by \
+                     default: {cause}"
+                ),
+                "correct that, or put an address in front of each port".to_owned(),
+            ),
+        }
+    }
+
+    /// Returns whether `network`, which the container may have joined, prevents this fault.
+    pub(super) fn is_prevented_by(
+        &self,
+        network: &Network,
+        is_ours: bool,
+        is_joined: bool,
+        defaults: &BridgeDefaults,
+    ) -> bool {
+        let is_bridge = is_joined && !is_ours && !network.internal && network.scope == "local";
+        match self {
+            // A bridge without IPv6 hides IPv6 clients just as well.
+            Self::HiddenClients(_) => is_bridge && has_ipv6(network.subnets()),
+            // A network's own option overrides the default, and ours accept only 0.0.0.0.
+            Self::Unbound(_) => {
+                let address = network.options.get(HOST_BINDING);
+                let is_bound =
+                    network.name == GWBRIDGE && address == defaults.options.get(HOST_BINDING);
+                is_bridge || is_bound || (is_ours && is_joined && address.is_some())
+            }
+            Self::UnknownDefault(_) => false,
+        }
+    }
 }
 
 impl Drivers {
@@ -113,9 +163,10 @@ impl Drivers {
             }
         };
 
-        let has_ipv6 = subnets.iter().any(|subnet| subnet.addr().is_ipv6());
         if !spec.segment().is_swarm() {
-            for fault in faults(&spec, bindings, &defaults, has_ipv6) {
+            let ports = bindings.iter().map(Binding::mapping).collect();
+            let loses_ipv6 = has_ipv6(spec.subnets()) && !has_ipv6(subnets.iter().copied());
+            for fault in faults(&ports, &defaults, loses_ipv6) {
                 if self.may_apply(&fault, sandbox, &defaults).await {
                     return Err(fault);
                 }
@@ -171,20 +222,7 @@ impl Drivers {
             let is_ours = id.is_some_and(|id| self.networks.spec(&id).is_some());
             let is_joined = container.networks.contains_key(&network.name)
                 || container.networks.values().any(|id| *id == network.id);
-            let is_bridge = !is_ours && !network.internal && network.scope == "local";
-            // A bridge without IPv6 hides IPv6 clients just as well.
-            let is_cure = matches!(fault, OpenPorts::Unbound(_))
-                || network.subnets().any(|subnet| subnet.addr().is_ipv6());
-            if is_joined && is_bridge && is_cure {
-                return false;
-            }
-
-            // A network's own option overrides the default, and ours accept only 0.0.0.0.
-            let address = network.options.get(HOST_BINDING);
-            let is_bound =
-                network.name == GWBRIDGE && address == defaults.options.get(HOST_BINDING);
-            let is_overridden = is_ours && is_joined && address.is_some();
-            if (is_bound || is_overridden) && matches!(fault, OpenPorts::Unbound(_)) {
+            if fault.is_prevented_by(&network, is_ours, is_joined, defaults) {
                 return false;
             }
         }
@@ -234,50 +272,34 @@ impl Drivers {
     }
 }
 
-/// Compares what `bindings` open on `docker_gwbridge` with what they would on a bridge like `spec`.
-fn faults(
-    spec: &NetworkSpec,
-    bindings: &[Binding],
-    defaults: &BridgeDefaults,
-    bridge_has_ipv6: bool,
-) -> Vec<OpenPorts> {
-    let remedy = |default_address: &str| {
-        let mut mappings = BTreeSet::new();
-        for one in bindings {
-            let protocol = match one.proto {
-                17 => "udp",
-                132 => "sctp",
-                _ => "tcp",
-            };
-            let address = match one.host_ip.as_str() {
-                "" => default_address,
-                own => own,
-            };
-            mappings.insert(PortMapping::new(protocol, address, one.host_port, one.port));
-        }
-        ports::remedy(&mappings)
-    };
+pub(super) fn has_ipv6(subnets: impl IntoIterator<Item = IpNet>) -> bool {
+    subnets.into_iter().any(|subnet| subnet.addr().is_ipv6())
+}
 
+/// Compares what `ports` open on `docker_gwbridge` with what they would on a bridge network.
+/// `loses_ipv6` says that only the container's own network has IPv6.
+pub(super) fn faults(
+    ports: &BTreeSet<PortMapping>,
+    defaults: &BridgeDefaults,
+    loses_ipv6: bool,
+) -> Vec<OpenPorts> {
     let mut faults = Vec::new();
     if let Some(address) = defaults.options.get(HOST_BINDING)
         && address != "0.0.0.0"
-        && bindings.iter().any(|one| one.host_ip.is_empty())
+        && ports.iter().any(|one| one.host_address.is_none())
     {
-        faults.push(OpenPorts::Unbound(remedy(address)));
+        let bind = |one: &PortMapping| one.at(one.host_address.or(address.parse().ok()));
+        let bound = ports.iter().map(bind).collect();
+        faults.push(OpenPorts::Unbound(ports::remedy(&bound)));
     }
 
     // Docker's proxy relays IPv6 clients over IPv4. Without it, the port is closed to them.
-    let accepts_ipv6 = |binding: &Binding| match binding.host_ip.parse::<IpAddr>() {
-        Ok(address) => address.is_ipv6() && !address.is_loopback(),
-        Err(_) => true,
+    let accepts_ipv6 = |one: &PortMapping| {
+        let address = one.host_address;
+        address.is_none_or(|address| address.is_ipv6() && !address.is_loopback())
     };
-    let is_dual_stack = spec.subnets().any(|subnet| subnet.addr().is_ipv6());
-    if is_dual_stack
-        && !bridge_has_ipv6
-        && !defaults.lacks_proxy
-        && bindings.iter().any(accepts_ipv6)
-    {
-        faults.push(OpenPorts::HiddenClients(remedy("")));
+    if loses_ipv6 && !defaults.lacks_proxy && ports.iter().any(accepts_ipv6) {
+        faults.push(OpenPorts::HiddenClients(ports::remedy(ports)));
     }
     faults
 }
@@ -374,7 +396,6 @@ mod tests {
     use std::fs;
 
     use weave_docker::engine::Engine;
-    use weave_network::Pool;
 
     use super::*;
 
@@ -388,21 +409,9 @@ mod tests {
     use crate::tests::doubles::drivers;
 
     fn check(subnet: &str, host_ip: &str, defaults: &BridgeDefaults) -> Vec<OpenPorts> {
-        let spec = NetworkSpec {
-            id: "n1".parse().unwrap(),
-            pools: vec![Pool {
-                subnet: subnet.parse().unwrap(),
-                gateway: None,
-            }],
-            options: Default::default(),
-        };
         let binding = json!({"Proto": 6, "Port": 25, "HostIP": host_ip, "HostPort": 2525});
-        faults(
-            &spec,
-            &[Binding::deserialize(binding).unwrap()],
-            defaults,
-            false,
-        )
+        let ports = [Binding::deserialize(binding).unwrap().mapping()].into();
+        faults(&ports, defaults, has_ipv6([subnet.parse().unwrap()]))
     }
 
     fn label(value: &str) -> String {

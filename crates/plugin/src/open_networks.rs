@@ -46,7 +46,7 @@ pub enum OpenNetworkError {
 }
 
 /// Returns whether a container with these labels expects that only the listed sources can connect.
-pub fn expects_protection(labels: &ContainerLabels) -> bool {
+pub(super) fn expects_protection(labels: &ContainerLabels) -> bool {
     let is_set = |key| labels.own(key).map(parse_bool) == Some(Ok(true));
     labels.own(ALLOW).is_some() && !is_set(AUDIT) && !is_set(TRUSTED)
 }
@@ -55,7 +55,7 @@ pub fn expects_protection(labels: &ContainerLabels) -> bool {
 ///
 /// # Errors
 /// Fails if anyone can connect to the container there.
-pub fn check_foreign(network: &Network) -> Result<(), OpenNetworkError> {
+pub(super) fn check_foreign(network: &Network) -> Result<(), OpenNetworkError> {
     // Docker admits only the published ports on the ingress network, and those are explicit.
     if network.ingress || network.driver == "null" {
         return Ok(());

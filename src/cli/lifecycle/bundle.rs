@@ -1,17 +1,23 @@
 //! The files of the plugin: the manifest, and a root filesystem that contains this executable.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::{Map, Value};
 use weave_common::paths::Paths;
-use weave_common::store;
+use weave_common::store::{self, migration};
 use weave_docker::engine::{Engine, EngineError, Plugin};
 use weave_linux::dockerd_mounts;
 
+use crate::cli::error::CommandError;
+
 /// The plugin's manifest.
 pub(super) const MANIFEST: &str = include_str!("../../../config.json");
+
+/// The name of the executable in the root filesystem.
+const PROGRAM: &str = "weave";
 
 const PROGRAM_MODE: u32 = 0o755;
 
@@ -73,21 +79,40 @@ pub(super) async fn program(
     engine: &Engine,
     paths: &Paths,
 ) -> Result<Option<Vec<u8>>, EngineError> {
-    Ok(fs::read(program_path(plugin, engine, paths).await?).ok())
+    Ok(fs::read(rootfs(plugin, engine, paths).await?.join(PROGRAM)).ok())
 }
 
-/// Atomically replaces the plugin's executable. A running daemon is not affected.
+/// Atomically replaces the plugin's executable. A running daemon is not affected. The previous one is
+/// kept as a [migration]'s original, so that putting it back needs no free space.
 ///
-/// Returns `false` and changes nothing if the file cannot be written, as when dockerd has another
-/// view of its data root. The plugin must then be recreated.
-pub(super) async fn replace_program(
-    plugin: &Plugin,
-    program: &[u8],
-    engine: &Engine,
-    paths: &Paths,
-) -> Result<bool, EngineError> {
-    let path = program_path(plugin, engine, paths).await?;
-    Ok(path.is_file() && store::replace_with_mode(&path, program, PROGRAM_MODE).is_ok())
+/// Returns `false` and changes nothing if this command cannot get at the file, as when dockerd has
+/// another view of its data root. The plugin must then be recreated.
+///
+/// # Errors
+/// Fails, and leaves the executable as it is, if writing fails for any other reason.
+pub(super) fn replace_program(rootfs: &Path, program: &[u8]) -> Result<bool, CommandError> {
+    let path = rootfs.join(PROGRAM);
+    if !path.is_file() {
+        return Ok(false);
+    }
+
+    let replaced = migration::keep_original(&path)
+        .and_then(|()| store::replace_with_mode(&path, program, PROGRAM_MODE));
+    match replaced {
+        Ok(_) => Ok(true),
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
+            ) =>
+        {
+            Ok(false)
+        }
+        Err(error) => Err(CommandError::Failed(format!(
+            "cannot write {}: {error}; free some space, or check the disk",
+            path.display()
+        ))),
+    }
 }
 
 /// Returns whether the plugin was created from the manifest of this executable, apart from its
@@ -129,14 +154,22 @@ fn normalise(value: &Value) -> Value {
     }
 }
 
-async fn program_path(
+/// Returns the directory in which Docker keeps all plugins.
+pub(super) async fn directory(engine: &Engine, paths: &Paths) -> Result<PathBuf, EngineError> {
+    let data_root = engine.info().await?.docker_root_dir;
+    Ok(dockerd_mounts::resolve(&paths.resolve(Path::new(&data_root))).join("plugins"))
+}
+
+/// Returns the root filesystem of a plugin.
+pub(super) async fn rootfs(
     plugin: &Plugin,
     engine: &Engine,
     paths: &Paths,
 ) -> Result<PathBuf, EngineError> {
-    let data_root = engine.info().await?.docker_root_dir;
-    let plugins = dockerd_mounts::resolve(&paths.resolve(Path::new(&data_root))).join("plugins");
-    Ok(plugins.join(&plugin.id).join("rootfs/weave"))
+    Ok(directory(engine, paths)
+        .await?
+        .join(&plugin.id)
+        .join("rootfs"))
 }
 
 #[cfg(test)]

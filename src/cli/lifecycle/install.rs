@@ -11,7 +11,7 @@ use weave_common::paths::Paths;
 use weave_common::store::{Store, StoreError};
 use weave_common::warnings::Code;
 use weave_config::RawSettings;
-use weave_docker::engine::{Engine, EngineError, Plugin};
+use weave_docker::engine::{Engine, EngineError, Network, Plugin};
 
 use super::bundle::{self, Variables};
 use super::saved_settings::{self, SavedSettings};
@@ -22,6 +22,7 @@ use crate::cli::{advice, terminal};
 use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 use crate::daemon::supervisor::CRASH_MESSAGE;
+use crate::reconcile::networks::connectivity::is_own;
 
 /// Name of the plugin and its drivers, unless it is from a registry or has an alias.
 pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";
@@ -106,6 +107,12 @@ pub(super) async fn list(engine: &Engine, paths: &Paths) -> Result<Vec<Plugin>, 
 fn is_ours(plugin: &Plugin) -> bool {
     let has_name = plugin.name == NAME || plugin.name.ends_with(&format!("/{NAME}"));
     has_name || bundle::has_entrypoint(plugin)
+}
+
+/// Returns whether a network has one of our drivers. `plugin` is the name of the installed plugin.
+pub(in crate::cli) fn has_our_driver(network: &Network, plugin: Option<&str>) -> bool {
+    // The plugin may be gone, and its name may begin with a registry.
+    is_own(network, plugin) || network.driver.ends_with(NAME)
 }
 
 /// Prefers the plugin that is enabled, and then the one that was launched last.

@@ -6,11 +6,11 @@
 //! running and trying, unless the launch itself has disconnected it.
 //!
 //! It disturbs the daemon as little as the change allows, as [`Method`] describes. A dry run stops
-//! once it has the [`Plan`].
+//! once it has the [`Plan`], and so does a launch whose plan would do [harm](super::harms).
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -20,20 +20,21 @@ use weave_common::docker_socket::DockerSocket;
 use weave_common::paths::Paths;
 use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
-use weave_common::types::Secret;
-use weave_common::warnings::Code;
+use weave_common::text::printable;
 use weave_config::{
     LAUNCH_DEFAULTS, PasswordState, ProxyAddress, RawSettings, STORED_PASSWORD, SettingArgs,
     Settings, Source, TlsSource,
 };
-use weave_docker::engine::{Engine, EngineError, Plugin, daemon_tls};
-use weave_mesh::MeshStatus;
+use weave_docker::engine::{Engine, Plugin, daemon_tls};
+use weave_ipam::storage::Storage;
 
+use super::before::{Before, password_in_use};
 use super::components::Components;
 use super::docker_host::DockerHost;
+use super::harms::{Harm, Kind, Upgrade, disk, hosts};
 use super::install::{self, NAME};
 use super::joining::{Expectation, NotJoined};
-use super::password::{PasswordFile, PasswordMatch, check_not_empty, password_in_use, shut_out};
+use super::password::{PasswordFile, PasswordMatch, check_not_empty, shut_out};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
 use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
@@ -45,19 +46,10 @@ use crate::cli::error::CommandError;
 use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, terminal};
 use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets, toggles};
-use crate::daemon::{failed_start, ipam};
-use crate::status::render::Section;
-use crate::status::{Report, mesh_ports};
+use crate::daemon::failed_start;
+use crate::status::Report;
 
 const RESTARTED: &str = "restarted the plugin";
-
-const INCOMPATIBLE: &str = "\
-this version cannot read the status of the running one, so all hosts must be upgraded together";
-
-const OPEN_MESH: &str = "\
-this mesh has no password, so its hosts must be upgraded together: this one is cut off from the \
-others until they run this version too\n\
-they then agree on a key by themselves, and encrypt all traffic outside --trusted-subnets";
 
 #[derive(Debug, Args)]
 #[command(version = VERSION)]
@@ -85,9 +77,12 @@ pub(in crate::cli) struct Launch {
     #[arg(long, value_name = "SETTINGS", value_delimiter = ',')]
     #[arg(value_parser = RawSettings::parse_unset)]
     unset: Vec<&'static str>,
-    /// Only show what would change, and whether the plugin would restart
+    /// Only show what would change, and fail if that would do harm
     #[arg(long)]
     dry_run: bool,
+    /// Proceed even if that harms running containers, cuts this host off, or fills the disk
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     settings: SettingArgs,
 }
@@ -151,19 +146,27 @@ impl Launch {
         let previous = launcher.previous_settings(&requested, &given, &self.unset, &docker.socket);
         // Naming peers replaces those that `weave connect` added.
         let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
-        let plan = launcher.plan(&requested, &previous, reset_targets).await?;
+        let mut plan = launcher.plan(&requested, &previous, reset_targets).await?;
         let (planned, _) = plan.wanted.load(paths);
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
+        plan.harms = launcher.find_harms(&plan, switches).await?;
 
-        let name = launcher.plugin.as_ref().map(|plugin| plugin.name.as_str());
-        super::refusals::warn(&docker.engine, paths, name).await;
-        if let Some(notice) = launcher.before.notice {
-            eprintln!("weave: {notice}");
+        let is_refused = !plan.harms.is_empty() && !self.force;
+        if !is_refused {
+            for harm in &plan.harms {
+                eprintln!("weave: warning: {}", printable(harm.to_string()));
+            }
         }
-        if self.dry_run {
-            return Ok(launcher.preview(&plan, switches)?);
-        }
-        launcher.launch(&plan, switches).await
+        let mut outcome = if self.dry_run {
+            launcher.preview(&plan, switches)?
+        } else if is_refused {
+            CommandOutcome::unchanged()
+        } else {
+            launcher.launch(&plan, switches).await?
+        };
+        outcome.findings = Some(plan.harms);
+        outcome.is_refused = is_refused;
+        Ok(outcome)
     }
 
     /// Returns which components this launch enables or disables.
@@ -256,6 +259,8 @@ struct Plan {
     is_upgrade: bool,
     /// The settings to give to the plugin.
     wanted: RawSettings,
+    /// Their values, with a password that may not be in its file yet.
+    settings: Settings,
     password: Option<PasswordFile>,
     password_match: PasswordMatch,
     /// Whether to forget the changes made by `weave connect` and `weave forget`.
@@ -263,6 +268,7 @@ struct Plan {
     method: Method,
     /// The names of the changed settings that the running plugin cannot reload.
     restart_causes: Vec<String>,
+    harms: Vec<Harm>,
 }
 
 /// How a launch takes effect. If a method turns out not to work, the next one is used.
@@ -277,67 +283,6 @@ enum Method {
     RestartDaemon,
     /// Docker disables the plugin, recreates it if necessary, sets its variables and enables it.
     RestartPlugin,
-}
-
-/// The daemon's state before the launch. Empty if the daemon does not respond.
-#[derive(Default)]
-struct Before {
-    version: Option<String>,
-    /// The password in use, which differs from the setting once the mesh has replaced it.
-    password: Option<Secret>,
-    has_joined: bool,
-    /// Whether the daemon has failed to open its journal, which it tries only at its start.
-    lacks_allocator: bool,
-    /// Why its hosts must be upgraded together, if they must.
-    notice: Option<&'static str>,
-    /// The mesh ports of this host and its reachable peers.
-    ports: BTreeSet<u16>,
-}
-
-impl Before {
-    async fn read(plugin: Option<&Plugin>, client: &Client) -> Self {
-        if !plugin.is_some_and(|plugin| plugin.enabled) {
-            return Self::default();
-        }
-        let Ok(report) = client.raw_sections(&[Section::Peers]).await else {
-            return Self::default();
-        };
-        let Ok(report) = serde_json::from_str::<Report>(&report) else {
-            return Self {
-                notice: Some(INCOMPATIBLE),
-                ..Self::default()
-            };
-        };
-        let is_open = |mesh: &MeshStatus| !mesh.password && !mesh.swarm && mesh.peers.len() > 1;
-
-        Self {
-            password: password_in_use(client).await,
-            has_joined: peer_report::has_joined(&report),
-            lacks_allocator: report.own_warnings.iter().any(|warning| {
-                warning.key() == (Code::STATE_UNREADABLE.name(), ipam::WARNING_SUBJECT)
-            }),
-            notice: report
-                .mesh
-                .as_ref()
-                .is_some_and(is_open)
-                .then_some(OPEN_MESH),
-            ports: mesh_ports::all(&report).into_values().collect(),
-            version: Some(report.version),
-        }
-    }
-
-    /// Refuses to move a connected host to a port that none of its peers has.
-    fn check_port(&self, port: u16) -> Result<(), CommandError> {
-        if !self.has_joined || self.ports.contains(&port) {
-            return Ok(());
-        }
-
-        Err(CommandError::Failed(format!(
-            "cannot change the port to {port}: no connected host uses it, so this host's \
-             containers would be cut off\n\
-             to change it on all hosts, run `weave stop` before `weave launch` on each"
-        )))
-    }
 }
 
 /// The state of a daemon that serves with the planned settings.
@@ -438,7 +383,6 @@ impl<'a> Launcher<'a> {
         let current_settings = current.map(|current| current.load(paths).0);
         let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
         preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
-        self.before.check_port(settings.port.control())?;
 
         // The plugin's settings only name the password's file, because anyone who can inspect the
         // plugin sees them.
@@ -471,12 +415,77 @@ impl<'a> Launcher<'a> {
             is_upgrade: installed.is_some() && !is_same_program,
             program,
             wanted,
+            settings,
             password,
             password_match,
             reset_targets,
             method,
             restart_causes: Vec::from_iter(restart_causes),
+            harms: Vec::new(),
         })
+    }
+
+    /// Returns what the plan would harm. Changes nothing.
+    async fn find_harms(&self, plan: &Plan, switches: Switches) -> Result<Vec<Harm>, CommandError> {
+        let mut harms = Vec::new();
+        if let Some(plugin) = &self.plugin
+            && plan.is_upgrade
+        {
+            let upgrade = Upgrade {
+                engine: self.engine,
+                client: self.client,
+                paths: self.paths,
+                store: &self.store,
+                plugin,
+            };
+            harms = upgrade.harms().await;
+        }
+
+        if self.before.has_joined {
+            let settings = &plan.settings;
+            harms.extend(hosts::port(settings.port.control(), &self.before.ports));
+            if let Some(password) = &plan.password
+                && plan.password_match == PasswordMatch::Different
+            {
+                harms.extend(
+                    password
+                        .check_shared(settings, &self.before, self.paths)
+                        .await,
+                );
+            }
+        }
+
+        let is_recorded = |plugin| self.saved == SavedSettings::applied(&plan.wanted, plugin);
+        if self.describe(plan, switches).changed || !self.plugin.as_ref().is_some_and(is_recorded) {
+            harms.extend(disk::find(&self.space_needed(plan).await?)?);
+        }
+        Ok(harms)
+    }
+
+    /// Returns how many bytes the plan needs in each directory.
+    async fn space_needed(&self, plan: &Plan) -> Result<Vec<(PathBuf, u64)>, CommandError> {
+        let mut needs = vec![(self.paths.state(), disk::FOR_SETTINGS)];
+        if plan.is_upgrade {
+            for dir in [self.paths.state(), Storage::new(self.paths).dir] {
+                let size = disk::size_of_files(&dir);
+                needs.push((dir, size));
+            }
+        }
+
+        let size = plan.program.len() as u64;
+        let for_plugin = match &self.plugin {
+            Some(_) if plan.method != Method::RestartPlugin && !plan.is_upgrade => {
+                return Ok(needs);
+            }
+            Some(_) if !plan.is_upgrade => disk::FOR_SETTINGS,
+            Some(plugin) if bundle::has_manifest(plugin) => size + disk::FOR_SETTINGS,
+            _ => size * disk::COPIES_IN_NEW_PLUGIN,
+        };
+        needs.push((
+            bundle::directory(self.engine, self.paths).await?,
+            for_plugin,
+        ));
+        Ok(needs)
     }
 
     /// Compares the password in `settings` with the daemon's, or else with the `previous` one.
@@ -587,16 +596,11 @@ impl<'a> Launcher<'a> {
 
     /// Returns what the plan would change, and says how that would disturb the host.
     fn preview(&self, plan: &Plan, switches: Switches) -> io::Result<CommandOutcome> {
-        // Only the other hosts can tell whether they admit a password, so this is not an error.
-        match plan.password_match {
-            PasswordMatch::Different if self.before.has_joined => {
-                eprintln!("weave: warning: {}", NotJoined::ShutOut);
-            }
-            PasswordMatch::Replaced => eprintln!(
+        if plan.password_match == PasswordMatch::Replaced {
+            eprintln!(
                 "weave: warning: the mesh has replaced this password; `weave password` prints the \
                  current one"
-            ),
-            _ => {}
+            );
         }
 
         if plan.method == Method::Reload {
@@ -677,12 +681,16 @@ impl<'a> Launcher<'a> {
         snapshot: &Snapshot<'_>,
     ) -> Result<Verified, CommandError> {
         stored_state::discard_originals(self.paths)?;
+        snapshot.discard_program()?;
         let launch = async {
-            self.restart(plan).await?;
+            self.restart(plan, snapshot).await?;
             self.verify(plan, switches).await
         };
         match launch.await {
-            Ok(verified) => Ok(verified),
+            Ok(verified) => {
+                snapshot.discard_program()?;
+                Ok(verified)
+            }
             Err(error) => Err(snapshot.roll_back(error, self.client).await),
         }
     }
@@ -741,12 +749,14 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts or restarts the daemon as planned, and waits until it responds.
-    async fn restart(&self, plan: &Plan) -> Result<(), CommandError> {
+    async fn restart(&self, plan: &Plan, snapshot: &Snapshot<'_>) -> Result<(), CommandError> {
         // Save the settings as pending, so that the next launch can complete an interrupted one.
         let pending = SavedSettings::pending(&plan.wanted, self.plugin.as_ref());
         self.store_settings(plan, &pending)?;
-        let configured =
-            |plugin: &Plugin| SavedSettings::applied(&plan.wanted, plugin).save(&self.store);
+        let configured = |plugin: &Plugin| {
+            snapshot.handle_starting();
+            SavedSettings::applied(&plan.wanted, plugin).save(&self.store)
+        };
 
         if let Some(plugin) = &self.plugin
             && self.install_program(plan, plugin).await?
@@ -754,6 +764,7 @@ impl<'a> Launcher<'a> {
         {
             terminal::progress("restarting the daemon");
             let log = install::log_from_now(self.paths);
+            snapshot.handle_starting();
             if self.client.restart().await? {
                 configured(plugin)?;
                 return install::wait_for_daemon(self.client, log).await;
@@ -776,7 +787,7 @@ impl<'a> Launcher<'a> {
 
     /// Puts this executable into the existing plugin. That is the slowest step of an upgrade, and
     /// the old daemon keeps running meanwhile. Returns `false` if the plugin must be recreated.
-    async fn install_program(&self, plan: &Plan, plugin: &Plugin) -> Result<bool, EngineError> {
+    async fn install_program(&self, plan: &Plan, plugin: &Plugin) -> Result<bool, CommandError> {
         if bundle::has_program(plugin, &plan.program, self.engine, self.paths).await? {
             return Ok(true);
         }
@@ -785,7 +796,8 @@ impl<'a> Launcher<'a> {
         }
 
         terminal::progress("installing the new version");
-        bundle::replace_program(plugin, &plan.program, self.engine, self.paths).await
+        let rootfs = bundle::rootfs(plugin, self.engine, self.paths).await?;
+        bundle::replace_program(&rootfs, &plan.program)
     }
 
     /// Applies the switches, checks that the daemon serves with the planned settings, and prints
@@ -811,8 +823,11 @@ impl<'a> Launcher<'a> {
         let has_new_password = settings.password.is_some()
             && self.before.version.is_some()
             && password_in_use(client).await != self.before.password;
+        let may_be_cut_off = plan.harms.iter().any(|harm| harm.code == Kind::HostCutOff);
         let expectation = match self.wait {
-            _ if has_new_password && self.before.has_joined => Expectation::Rejoin,
+            _ if has_new_password && self.before.has_joined && !may_be_cut_off => {
+                Expectation::Rejoin
+            }
             Some(timeout) => Expectation::Join(timeout),
             None => Expectation::MayBeAlone,
         };

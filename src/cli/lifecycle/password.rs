@@ -1,5 +1,7 @@
 //! The password of a launch: where it is stored, and how it relates to the one that the host has.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
@@ -13,11 +15,16 @@ use weave_mesh::password::PasswordKeys;
 use weave_mesh::session::probe;
 use weave_resolver::Resolver;
 
+use super::before::Before;
+use super::harms::{Harm, hosts};
 use super::joining::NotJoined;
 use crate::cli::client::Client;
 use crate::cli::commands::remove::is_same_password;
 use crate::cli::error::CommandError;
 use crate::control::{Command, PasswordCommand};
+
+/// The number of former or refused hosts that are asked whether they have a new password.
+const MAX_PROBED_OUTSIDERS: usize = 32;
 
 /// How the password of a launch relates to the one that the host has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +114,7 @@ impl PasswordFile {
         let Err(reason) = check_new_password(&text) else {
             return Ok(());
         };
-        if is_used_by_a_peer(settings, paths).await {
+        if is_used_at(settings, listed_addresses(settings, paths).await).await {
             return Ok(());
         }
 
@@ -116,6 +123,30 @@ impl PasswordFile {
              if a mesh already uses it, name one of its running hosts, or launch with the \
              WEAVE_PASSWORD that `weave password` prints there"
         )))
+    }
+
+    /// Returns the harm of giving this password to a connected host, unless another host has it.
+    pub(super) async fn check_shared(
+        &self,
+        settings: &Settings,
+        before: &Before,
+        paths: &Paths,
+    ) -> Option<Harm> {
+        // In a swarm without a password, a generated key leaves the certificates in force.
+        let keys = PasswordKeys::derive(settings.password.as_ref()?).ok()?;
+        if before.password.is_none() && keys.normalised.is_generated() {
+            return None;
+        }
+
+        let mut addresses = listed_addresses(settings, paths).await;
+        addresses.retain(|address| !before.members.contains(address));
+        addresses.extend(before.outsiders.iter().take(MAX_PROBED_OUTSIDERS));
+        if is_used_at(settings, addresses).await {
+            return None;
+        }
+        Some(hosts::password(
+            self.contents.is_none().then_some(&self.name),
+        ))
     }
 
     /// Stores the password so that only root can read it.
@@ -134,26 +165,30 @@ impl PasswordFile {
     }
 }
 
-/// Returns whether one of the hosts in `settings` has the same password.
-async fn is_used_by_a_peer(settings: &Settings, paths: &Paths) -> bool {
-    let Some(Ok(keys)) = settings.password.as_ref().map(PasswordKeys::derive) else {
-        return false;
-    };
+/// Resolves the hosts that `settings` list.
+async fn listed_addresses(settings: &Settings, paths: &Paths) -> BTreeSet<SocketAddr> {
     let resolver = Resolver::new(paths.clone());
-
-    let probes = settings.peers.iter().map(async |peer| {
+    let lookups = settings.peers.iter().map(async |peer| {
         let addresses = match peer.host() {
             Host::Ip(ip) => [*ip].into(),
             Host::Name(name) => resolver.look_up(name).await.unwrap_or_default(),
         };
         let port = peer.port().unwrap_or(settings.port.control());
-        for ip in addresses {
-            if probe::has_password((ip, port).into(), keys.clone()).await {
-                return true;
-            }
-        }
-        false
+        addresses
+            .into_iter()
+            .map(move |ip| SocketAddr::new(ip, port))
     });
+    join_all(lookups).await.into_iter().flatten().collect()
+}
+
+/// Returns whether a host at one of the `addresses` has the password of `settings`.
+async fn is_used_at(settings: &Settings, addresses: BTreeSet<SocketAddr>) -> bool {
+    let Some(Ok(keys)) = settings.password.as_ref().map(PasswordKeys::derive) else {
+        return false;
+    };
+    let probes = addresses
+        .into_iter()
+        .map(|address| probe::has_password(address, keys.clone()));
     join_all(probes).await.contains(&true)
 }
 
@@ -172,13 +207,6 @@ pub(super) fn check_not_empty(requested: &RawSettings) -> Result<(), InvalidSett
         }
         None => Ok(()),
     }
-}
-
-/// Returns the password with which the daemon authenticates, if it has one.
-pub(super) async fn password_in_use(client: &Client) -> Option<Secret> {
-    let show = Command::Password(PasswordCommand::Show);
-    let response = client.command(&show).await.ok()?;
-    Some(Secret::new(response.concat()))
 }
 
 /// Returns the error for a `password` that has disconnected a member.

@@ -4,12 +4,16 @@
 //! The host's identity and addresses are not rolled back. The daemon may already have told its
 //! peers about them. The exception is a file that it has migrated, which the previous version could
 //! not read.
+//!
+//! An undo stops the plugin only if the launch may have started a daemon, and removes it only if the
+//! launch has created it. The daemon from before the launch is never touched.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use weave_common::paths::Paths;
-use weave_common::store::{self, Store};
+use weave_common::store::{self, Store, migration};
 use weave_datapath::NAMESPACE;
 use weave_docker::engine::{Engine, EngineError, Plugin};
 use weave_ipam::pools::DEFAULT_NETWORK;
@@ -34,6 +38,9 @@ pub(super) struct Snapshot<'a> {
     files: Vec<(PathBuf, Option<Vec<u8>>)>,
     has_default_network: bool,
     has_namespace: bool,
+    /// The plugin's root filesystem, if there is a plugin.
+    rootfs: Option<PathBuf>,
+    may_have_started: Cell<bool>,
 }
 
 impl<'a> Snapshot<'a> {
@@ -44,10 +51,11 @@ impl<'a> Snapshot<'a> {
         plugin: Option<Plugin>,
         files: impl IntoIterator<Item = PathBuf>,
     ) -> Result<Self, CommandError> {
-        let program = match &plugin {
-            Some(plugin) => bundle::program(plugin, engine, paths).await?,
-            None => None,
-        };
+        let (mut program, mut rootfs) = (None, None);
+        if let Some(plugin) = &plugin {
+            program = bundle::program(plugin, engine, paths).await?;
+            rootfs = Some(bundle::rootfs(plugin, engine, paths).await?);
+        }
 
         let mut contents = Vec::new();
         for path in files {
@@ -72,7 +80,21 @@ impl<'a> Snapshot<'a> {
             files: contents,
             has_default_network: networks.iter().any(|one| one.name == DEFAULT_NETWORK),
             has_namespace: NetNs::open_persistent(&paths.run(), NAMESPACE)?.is_some(),
+            rootfs,
+            may_have_started: Cell::new(false),
         })
+    }
+
+    /// Notes that the launch is about to start a daemon, which an undo has to stop.
+    pub(super) fn handle_starting(&self) {
+        self.may_have_started.set(true);
+    }
+
+    /// Deletes the plugin's previous executable, which is needed only for an undo.
+    pub(super) fn discard_program(&self) -> io::Result<()> {
+        self.rootfs
+            .as_deref()
+            .map_or(Ok(()), migration::discard_originals)
     }
 
     /// Restores the snapshot, and returns `error` with a note on the outcome.
@@ -102,10 +124,16 @@ impl<'a> Snapshot<'a> {
 
     async fn restore(&self, client: &Client) -> Result<(), CommandError> {
         // The daemon writes some of the files, so it must stop first.
-        install::retry(async || self.stop_plugin().await).await?;
-        self.restore_files()?;
-        stored_state::restore_originals(self.paths)?;
+        if self.may_have_started.get() {
+            install::retry(async || self.stop_plugin().await).await?;
+        }
+
+        // A full disk may keep the files from being restored, but must not leave the plugin stopped.
+        let originals = stored_state::restore_originals(self.paths);
+        let files = self.restore_files();
         install::retry(async || self.restore_plugin().await).await?;
+        originals?;
+        files?;
 
         if self.plugin.as_ref().is_some_and(|plugin| plugin.enabled) {
             install::wait_for_daemon(client, install::log_from_now(self.paths)).await?;
@@ -158,11 +186,18 @@ impl<'a> Snapshot<'a> {
             return Ok(());
         };
 
-        // If the launch has replaced or removed the plugin, build a copy from the snapshot.
         let was_kept = current
             .as_ref()
             .is_some_and(|plugin| plugin.id == previous.id);
-        if !was_kept || !self.restore_program(previous).await? {
+        if was_kept {
+            self.restore_program()?;
+
+            // The launch has not got as far as stopping it.
+            if current.is_some_and(|plugin| plugin.enabled) {
+                return Ok(());
+            }
+        } else {
+            // The launch has replaced or removed the plugin, so build a copy from the snapshot.
             let Some(program) = &self.program else {
                 let text = "the executable of the previous plugin could not be read";
                 return Err(CommandError::Failed(text.to_owned()));
@@ -192,17 +227,14 @@ impl<'a> Snapshot<'a> {
         Ok(())
     }
 
-    /// Gives the plugin its previous executable. Returns `false` if that needs a new plugin.
-    async fn restore_program(&self, plugin: &Plugin) -> Result<bool, EngineError> {
-        // A launch does not replace an executable that it cannot read.
-        let Some(program) = &self.program else {
-            return Ok(true);
-        };
+    /// Gives the plugin its previous executable, if the launch has replaced that.
+    fn restore_program(&self) -> io::Result<()> {
+        self.rootfs
+            .as_deref()
+            .map_or(Ok(()), migration::restore_originals)?;
 
-        if bundle::has_program(plugin, program, self.engine, self.paths).await? {
-            return Ok(true);
-        }
-        bundle::replace_program(plugin, program, self.engine, self.paths).await
+        // Renaming does nothing if the replacement has failed, because both names are one file.
+        self.discard_program()
     }
 }
 

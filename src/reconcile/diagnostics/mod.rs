@@ -14,6 +14,7 @@ mod cut_off;
 mod fixed_ip;
 mod gateway_labels;
 mod gwbridge;
+mod next_start;
 mod observer;
 mod probes;
 mod route_overlap;
@@ -58,6 +59,7 @@ const CHECKS: &[(&str, Grace, Check)] = &[
     ("", SECOND_ROUND, fixed_ip::check),
     ("", SECOND_ROUND, gateway_labels::check),
     ("host", AT_ONCE, compatibility::listen_address),
+    ("", SECOND_ROUND, next_start::check),
     ("", AT_ONCE, unknown_keys::of_networks),
     ("routes", AT_ONCE, route_overlap::check),
     ("", AT_ONCE, route_overlap::diverted_subnets),

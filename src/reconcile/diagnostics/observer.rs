@@ -1,6 +1,6 @@
 //! Keeps the [`Snapshot`] up to date. All I/O of the diagnostics starts here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -44,6 +44,8 @@ pub(super) struct Observer {
     sandboxes: SandboxProbe,
     listeners: ListenerProbe,
     paths: PathProbe,
+    /// The running tasks when swarm's database was last read. A task's entry never changes its labels.
+    read_tasks: BTreeSet<String>,
     mesh_due: Instant,
     version_due: Instant,
     routes_due: Instant,
@@ -64,6 +66,7 @@ impl Observer {
             sandboxes: SandboxProbe::new(),
             listeners: ListenerProbe::default(),
             paths: PathProbe::new(),
+            read_tasks: BTreeSet::new(),
             mesh_due: Instant::now(),
             version_due: Instant::now(),
             routes_due: Instant::now(),
@@ -80,6 +83,7 @@ impl Observer {
             self.probe_engine().await;
         }
         self.probe_containers().await;
+        self.probe_tasks().await;
         &self.snapshot
     }
 
@@ -95,14 +99,7 @@ impl Observer {
         snapshot.containers = docker.containers.borrow().clone();
         snapshot.networks = docker.networks.borrow().clone().unwrap_or_default();
         snapshot.swarm = docker.swarm.borrow().clone().unwrap_or_default().info;
-
-        snapshot.service_keys.clear();
-        for service in docker.service_list.borrow().iter().flatten() {
-            let keys = service.spec.labels.keys().cloned().collect();
-            snapshot
-                .service_keys
-                .insert(service.spec.name.clone(), keys);
-        }
+        snapshot.services = docker.service_list.borrow().clone().unwrap_or_default();
     }
 
     async fn probe_host(&mut self) {
@@ -148,14 +145,24 @@ impl Observer {
             snapshot.plugin = probe("the plugin's name", name).await.flatten();
         }
 
-        if Instant::now() >= self.version_due {
-            self.version_due = Instant::now() + SLOW_INTERVAL;
-
+        // The driver reads daemon.json at each start of a container with ports.
+        let is_due = Instant::now() >= self.version_due;
+        let mut running = snapshot.containers.running();
+        if is_due || running.any(|one| !one.host_ports.is_empty()) {
             let paths = daemon.paths.clone();
-            let defaults = blocking(move || dockerd::bridge_defaults(&paths));
-            if let Some(defaults) = probe("Docker's configuration", defaults).await {
-                snapshot.bridge_defaults = defaults;
+            let read = move || Ok::<_, Infallible>(dockerd::bridge_defaults(&paths));
+            match probe("Docker's configuration", blocking(read)).await {
+                Some(Ok(defaults)) => {
+                    snapshot.bridge_defaults = defaults;
+                    snapshot.unreadable_defaults = None;
+                }
+                Some(Err(error)) => snapshot.unreadable_defaults = Some(error.to_string()),
+                None => {}
             }
+        }
+
+        if is_due {
+            self.version_due = Instant::now() + SLOW_INTERVAL;
             if let Some(version) = probe("the Engine's version", daemon.engine.version()).await {
                 snapshot.engine = Some(version);
                 self.version_due = Instant::now() + VERSION_INTERVAL;
@@ -189,6 +196,24 @@ impl Observer {
         snapshot.ports.clear();
         if !snapshot.labelled.is_empty() {
             snapshot.ports = daemon.gateways.status();
+        }
+    }
+
+    async fn probe_tasks(&mut self) {
+        let tasks = self
+            .snapshot
+            .containers
+            .running()
+            .filter(|one| one.is_task());
+        let tasks = BTreeSet::from_iter(tasks.map(|one| one.id.clone()));
+        if tasks.is_subset(&self.read_tasks) {
+            return;
+        }
+
+        let read = self.daemon.workloads.mislabelled_tasks();
+        if let Some(mislabelled) = probe("the labels of services", read).await {
+            self.snapshot.mislabelled_tasks = mislabelled;
+            self.read_tasks = tasks;
         }
     }
 }

@@ -8,10 +8,11 @@ use ipnet::{IpNet, Ipv4Net};
 use weave_common::labels::ContainerLabels;
 use weave_common::types::{EndpointId, PeerId, SegmentId};
 use weave_docker::engine::dockerd::BridgeDefaults;
-use weave_docker::engine::{Network, SwarmInfo, Version};
+use weave_docker::engine::{Network, Service, SwarmInfo, Version};
 use weave_docker::mirror::{Container, Containers};
 use weave_gateway::PortStatus;
 use weave_health::AddressUsage;
+use weave_labels::service_labels::MislabelledTasks;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_network::PathFault;
@@ -35,11 +36,14 @@ pub(super) struct Snapshot {
 
     pub engine: Option<Version>,
     pub bridge_defaults: BridgeDefaults,
+    /// Why `bridge_defaults` could not be brought up to date, if so.
+    pub unreadable_defaults: Option<String>,
     pub swarm: SwarmInfo,
     pub containers: Containers,
     pub networks: Vec<Network>,
-    /// The keys of the labels on swarm services, by service name. Only managers know them.
-    pub service_keys: BTreeMap<String, Vec<String>>,
+    /// The swarm's services. Only managers know them.
+    pub services: Vec<Service>,
+    pub mislabelled_tasks: MislabelledTasks,
 
     /// The host's routes within `range`, with their devices.
     pub routes: Vec<(IpRoute, Option<Link>)>,

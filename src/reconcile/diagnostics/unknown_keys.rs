@@ -4,6 +4,7 @@
 //! container on other networks, or one that is already running.
 
 use weave_common::warnings::{Code, Warning};
+use weave_docker::engine::Service;
 use weave_labels::keys::{self, Place, UnknownKey};
 use weave_network::VNI_OPTION;
 use weave_plugin::network_spec;
@@ -56,8 +57,9 @@ pub(super) fn of_networks(snapshot: &Snapshot) -> Vec<Warning> {
 /// Checks the labels of swarm services.
 pub(super) fn of_services(snapshot: &Snapshot) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    for (name, keys) in &snapshot.service_keys {
-        warnings.extend(describe(name, keys::unknown(Place::ServiceLabel, keys)));
+    for Service { spec, .. } in &snapshot.services {
+        let unknown = keys::unknown(Place::ServiceLabel, spec.labels.keys());
+        warnings.extend(describe(&spec.name, unknown));
     }
     warnings
 }

@@ -78,6 +78,30 @@ launch_as_previewed() { # N RESTARTS ARGS...
   assert_eq "$(jq .restart <<<"$preview") $restarted" "$2 $2" 'the predicted and the actual restart'
 }
 
+# Prints the findings of a dry run as CODE:SUBJECT, and fails unless its exit code agrees with them.
+findings() { # N ARGS...
+  local output code=0
+  output=$(trap - ERR; launch "$1" --dry-run --json "${@:2}" 2>/dev/null) || code=$?
+  assert_eq $code "$(jq '[.findings | length, 1] | min' <<<"$output")" "the exit code of a dry run with $output"
+  jq -r '[.findings[] | "\(.code):\(.subject)"] | sort | join(" ")' <<<"$output"
+}
+
+# Prints what a launch that stops must leave as it is.
+launch_state() { # N
+  daemon_pid "$1"
+  d "$1" plugin inspect -f '{{.Id}} {{.Enabled}} {{.Settings.Env}}' "$PLUGIN"
+  on "$1" sh -c 'cksum /var/lib/docker/plugins/*/rootfs/weave* /var/lib/weave/launch.json /var/lib/weave/password || true' 2>&1
+}
+
+# Asserts that a launch and its dry run fail with these findings, and change nothing.
+assert_stops() { # N FINDINGS ARGS...
+  local before
+  before=$(launch_state "$1")
+  assert_eq "$(findings "$1" "${@:3}")" "$2" findings
+  assert_exit 1 --force launch "$1" "${@:3}"
+  assert_eq "$(launch_state "$1")" "$before" 'the plugin after a launch that has stopped'
+}
+
 log_contains() { weave "$1" logs | grep -qF -- "$2"; } # N WORDS
 
 has_weave_network() { [[ $(d "$1" network inspect -f '{{.Driver}}' weave) == weavemesh ]]; }

@@ -20,7 +20,7 @@ next_host() { echo $(($1 % 3 + 1)); } # N
 quietly() { "$@" >"$WORK/output" 2>&1 || fail "$*: $(<"$WORK/output")"; } # CMD...
 
 upgrade_by_launch() { # N
-  quietly launch "$1"
+  quietly launch "$1" $FORCE
   programs[$1]=$WEAVE
   assert_runs_its_program "$1"
 }
@@ -35,6 +35,7 @@ promises() {
   local number
   for number in 1 2 3; do
     value "$number" '{{.mesh.id}} {{.ipam.ring}} {{.mesh.password}}'
+    [[ -n $FORCE ]] || weave "$number" password | cksum
     ipam "$number" '[.ipam.subnets[] | select(.segment) | [.segment, .subnet]] | sort'
   done
   reserved_addresses

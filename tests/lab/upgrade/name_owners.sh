@@ -1,24 +1,31 @@
 #!/usr/bin/env bash
-# The upgrade names the containers that will lose a name or be refused, and stops none of them.
+# The owners of names stay the same through an upgrade and a reboot, and do not hold up the launch.
 . "$(dirname "$0")/common.sh"
 
-lab_up 2
-for number in 1 2; do WEAVE_PASSWORD=secret-password PROGRAM=$OLD quietly launch $number $(peer_list 2); done
-for number in 1 2; do
-  wait_for 15 has_weave_network $number
-  run $number db weave -v data:/data
-done
-run 1 client weave
-run 1 mistyped weave --label io.weave.allow=none
-wait_for 20 eval '[[ $(lookup 1 client db.weave.local | wc -l) == 2 ]]'
+assert_owners() {
+  local number
+  for number in 1 2 3; do wait_for 30 prints "$(address 1 db weave)" lookup $number client$number db; done
+  wait_for 20 has_warning 2 name-lost 'container db'
+}
 
-scenario 'a dry run names them'
-preview=$(launch 1 --dry-run 2>&1)
-assert_contains "$preview" 'container db (volume data) will lose the name db'
-assert_contains "$preview" 'io.weave.allow'
-
-scenario 'the newer container keeps the name, and all of them run'
-for number in 1 2; do upgrade_by_launch $number; done
-wait_for 20 prints "$(address 2 db weave)" lookup 1 client db
+# The older container has taken the name back, so only the stored claims tell who owns it.
+PROGRAM=$OLD launch_up 3
+for number in 1 2 3; do run $number client$number weave --restart always; done
+run 1 db weave -v data:/data --restart always
+d 1 stop -t 0 db >/dev/null
+wait_for 20 run_anew 2 db weave -v data:/data --restart always
+d 1 start db >/dev/null
 wait_for 20 has_warning 1 name-lost 'container db'
-assert_eq "$(d 1 ps -q | wc -l)" 3 'running containers'
+quietly weave 1 dns-add db -h db
+assert_owners
+
+for number in 2 1 3; do
+  scenario "the upgrade of host$number"
+  upgrade_by_launch $number
+  assert_owners
+done
+
+scenario 'a reboot of all hosts'
+reboot_all
+for number in 1 2; do wait_for 30 prints true d $number inspect -f '{{.State.Running}}' db; done
+assert_owners

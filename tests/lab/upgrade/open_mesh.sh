@@ -17,12 +17,12 @@ done
 all_reach
 before=$(identities)
 
-scenario 'launch says that the hosts must be upgraded together'
-assert_exit 0 'must be upgraded together' launch 2 --dry-run
+scenario 'launch stops, because the hosts must be upgraded together'
+assert_stops 2 host-cut-off:version
 assert_runs_its_program 2
 
 scenario 'a failed upgrade returns to the previous mesh'
-assert_exit 1 /proc/weave.sock launch 2 -H unix:///proc/weave.sock
+assert_exit 1 /proc/weave.sock launch 2 --force -H unix:///proc/weave.sock
 assert_runs_its_program 2
 mesh_ready 3
 

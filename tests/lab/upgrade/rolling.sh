@@ -2,7 +2,7 @@
 # usage: rolling.sh standalone|swarm [PASSWORD]
 #
 # Upgrades three hosts one at a time under traffic. Everything must work after each step, and after a
-# reboot. Only encrypted traffic of the host being upgraded may be interrupted.
+# reboot. Only the traffic of the host being upgraded may be interrupted. Without a password, the hosts pair.
 mode=$1 password=${2:-}
 . "$(dirname "$0")/common.sh"
 . "$(dirname "$0")/$mode.sh"
@@ -38,11 +38,10 @@ assert_pings_survived() { # UPGRADED-HOST
   for number in 1 2 3; do
     peer=$(next_host "$number") lost=$(ping_stop "$number" "$WORK/ping$number")
     echo "host$number to host$peer: $lost of $(awk '/packets transmitted/ {print $1}' "$WORK/ping$number") replies lost, at 20 per second"
-    [[ -n $password && ($number == "$1" || $peer == "$1") ]] || assert_eq "$lost" 0 "replies lost from host$number to host$peer"
+    [[ $number == "$1" || $peer == "$1" ]] || assert_eq "$lost" 0 "replies lost from host$number to host$peer"
   done
 }
 
-# A new container may send large frames, which neither an older one nor an older host accepts.
 assert_new_container_reaches_old_ones() { # UPGRADED-HOST
   local number
   run "$1" recent "$CLIENT_NETWORK"
@@ -75,7 +74,7 @@ for host in 1 2 3; do
   assert_eq "$(promises)" "$promised" 'identities, subnets and reservations'
   assert_eq "$(running_containers)" "$running" 'the running containers'
   assert_pings_survived $host
-  [[ -z $password || $host != 2 ]] || assert_new_container_reaches_old_ones $host
+  [[ $host != 2 ]] || assert_new_container_reaches_old_ones $host
 done
 
 scenario 'a reboot of all hosts'

@@ -3,9 +3,9 @@
 
 STATIC=10.40.0.50
 
-deploy() { # PASSWORD
+deploy() { # [PASSWORD]
   local number
-  WEAVE_PASSWORD=$1 PROGRAM=$OLD launch_up 3 --publish-ports 8081-8083
+  PROGRAM=$OLD launch_up 3 --publish-ports 8081-8083 ${1:+"--password=$1"}
   ipam_network 3 web --ipam-opt works.weave.network=web -o "$CATALOG=traefik."
   for number in 1 2 3; do
     assert_runs_its_program "$number"
@@ -113,7 +113,7 @@ assert_grows() { # STEP, which counts from 1
 assert_rolls_back() {
   local before
   before=$(promises; running_containers)
-  assert_exit 1 /proc/weave.sock launch 1 -H unix:///proc/weave.sock
+  assert_exit 1 /proc/weave.sock launch 1 $FORCE -H unix:///proc/weave.sock
   assert_runs_its_program 1
   mesh_ready 3
   assert_eq "$(promises; running_containers)" "$before" 'the promises and containers after the rollback'

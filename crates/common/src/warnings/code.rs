@@ -87,6 +87,7 @@ codes! {
     // Containers and services.
     CONTAINER_CUT_OFF = "container-cut-off",
     CONTAINER_NAMESPACE = "container-namespace",
+    START_REFUSED = "start-refused",
     ATTACH_FAILED = "attach-failed",
     LABEL_UNKNOWN = "label-unknown",
     LABEL_INEFFECTIVE = "label-ineffective",

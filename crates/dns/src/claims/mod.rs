@@ -101,6 +101,15 @@ struct Memory {
     defeats: Vec<Defeat>,
 }
 
+/// Returns the names that a host has claimed, each with the short ID of its container. That is empty
+/// for a name that was added for addresses.
+pub fn stored_claims(store: &Store) -> BTreeSet<(String, DnsName)> {
+    let claims = DOCUMENT.load(store).claims.into_iter();
+    claims
+        .map(|claim| (claim.subject.holder, claim.subject.name))
+        .collect()
+}
+
 impl Claims {
     pub(super) fn load(me: PeerId, store: &Store) -> Self {
         let saved = Saved::load(&DOCUMENT, store);

@@ -588,6 +588,10 @@ pub struct HostConfig {
     pub privileged: bool,
     /// The values of `--cap-add`.
     pub cap_add: Vec<String>,
+    /// The values of `-p`, by the container's port.
+    pub port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
+    /// Whether the container has `-P`.
+    pub publish_all_ports: bool,
 }
 
 /// The value of `--restart`.

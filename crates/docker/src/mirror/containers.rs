@@ -90,6 +90,8 @@ pub struct Detail {
     pub is_privileged: bool,
     /// The exposed ports, such as `80/tcp`.
     pub exposed_ports: Vec<String>,
+    /// The ports of `-p` and `-P`, before Docker has chosen any address or port.
+    pub requested_ports: BTreeSet<PortMapping>,
     /// Whether the container has a health check.
     pub has_health_check: bool,
     /// Whether the container is paused, whatever its health.
@@ -252,10 +254,38 @@ impl Detail {
                 .map(|seconds| seconds.try_into().unwrap_or(u32::MAX)),
             is_privileged: container.host_config.is_privileged(),
             exposed_ports: config.exposed_ports.keys().cloned().collect(),
+            requested_ports: requested_ports(container),
             has_health_check: !container.state.health.status.is_empty(),
             is_paused: container.state.status == "paused",
         }
     }
+}
+
+fn requested_ports(container: &ContainerDetail) -> BTreeSet<PortMapping> {
+    let host_config = &container.host_config;
+    let mapping = |exposed: &str, address: &str, host_port: &str| {
+        let (port, protocol) = exposed.split_once('/').unwrap_or((exposed, "tcp"));
+        let host_port = host_port.parse().unwrap_or(0);
+        Some(PortMapping::new(
+            protocol,
+            address,
+            host_port,
+            port.parse().ok()?,
+        ))
+    };
+
+    let mut ports = BTreeSet::new();
+    for (exposed, bindings) in &host_config.port_bindings {
+        for one in bindings.iter().flatten() {
+            ports.extend(mapping(exposed, &one.host_ip, &one.host_port));
+        }
+    }
+    for exposed in container.config.exposed_ports.keys() {
+        if host_config.publish_all_ports && !host_config.port_bindings.contains_key(exposed) {
+            ports.extend(mapping(exposed, "", ""));
+        }
+    }
+    ports
 }
 
 impl EndpointDetail {

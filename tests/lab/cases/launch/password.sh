@@ -27,7 +27,7 @@ launch 2 --password=first-password --wait=4m >/dev/null
 is_connected
 
 # A member changes its port only after a stop. Both hosts then name the ports.
-assert_exit 1 'cannot change the port to 7100' launch 2 --port 7100
+assert_stops 2 host-cut-off:port --port 7100
 weave 2 stop >/dev/null
 launch 2 --port 7100 $UNDERLAY.1:7000 >/dev/null
 for number in 1 2; do wait_for 15 has_warning $number mesh-ports-differ '7100 (on host2)'; done

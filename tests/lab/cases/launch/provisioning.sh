@@ -2,7 +2,6 @@
 # The example playbook installs, upgrades and replaces hosts while no request fails, and gives no
 # removed host the password. The example for cloud-init is valid, joins a host, and hides the password from
 # containers.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 . "$LIB/nginx.sh"
@@ -102,6 +101,13 @@ assert_play_refused 'is not the password of host1' -e "@$files/wrong.yml" -e wea
 assert_play_refused 'from 576 to 65535' -e '{"weave_flags": ["--mtu=1"]}' --limit host1
 assert_play_refused 'run `weave remove`' -e weave_remove=host3
 assert_play_refused 'run `weave password --change`' -e "@$files/wrong.yml" -e weave_change_password=true
+
+scenario 'so does an upgrade that would harm a container on any host, also in a check'
+run 3 guarded weave --label works.weave.allow=none
+d 3 network connect bridge guarded
+assert_play_refused 'container guarded'
+assert_play_refused 'container guarded' --check
+d 3 rm -f guarded >/dev/null
 
 scenario 'so do unknown variables, wherever they are set'
 mkdir "$files"/{group,host}_vars

@@ -55,8 +55,8 @@ launch 1 --publish-ports 80 >/dev/null
 assert_eq "$(daemons)" "$before" "the daemons' processes"
 assert_eq "$(weave 1 logs | grep -c 'Docker API proxy listening')" 1 'starts of the proxy'
 
-scenario 'a password that would shut the host out is undone'
-assert_exit 0 'would shut this host out' launch 1 --dry-run --password=second-password
+scenario 'a password that would shut the host out is refused'
+assert_stops 1 host-cut-off:password --password=second-password
 assert_exit 1 'weave password --change' launch 1 --password=second-password
 assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" first-password 'stored password'
 mesh_ready 2

@@ -1,23 +1,22 @@
-//! Names the running containers that may lose a name once all hosts run this version.
+//! Finds the running containers that may lose a name once all hosts run this version.
 //!
-//! Earlier versions don't say which of their containers hold data. The running daemon therefore
-//! knows only that another host has the same name.
+//! A name that this host has claimed has its owner already. Otherwise, the running daemon knows only
+//! that another host has the same name, and not whether that leads to data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::labels::keys::REPLICAS;
+use weave_common::lookup::short_id;
 use weave_common::nicknames::{Nicknames, short_list};
-use weave_common::paths::Paths;
 use weave_common::types::PeerId;
 use weave_dns::{DataHolder, DnsEntry};
 use weave_docker::data_root::DataRoot;
-use weave_docker::engine::Engine;
 use weave_labels::container_files::StoredContainer;
 use weave_plugin::name_owners::data_holder;
 
-use crate::cli::client::Client;
+use super::previous::Previous;
+use super::{Harm, Kind, Upgrade};
 use crate::cli::error::CommandError;
-use crate::status::render::Section;
 
 /// One of this host's names that another host has too.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,28 +26,33 @@ struct Shared<'a> {
     theirs: &'a DnsEntry,
 }
 
-/// Returns a sentence for each container or added name that is at risk.
-pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Vec<String>, CommandError> {
-    // Without a daemon that this version understands, no names cross hosts.
-    let client = Client::new(paths);
-    let Ok(report) = client.sections(&[Section::Dns, Section::Peers]).await else {
+/// Returns a harm for each container or added name that is at risk.
+pub(super) async fn find(
+    upgrade: &Upgrade<'_>,
+    previous: &Previous,
+) -> Result<Vec<Harm>, CommandError> {
+    let Some(dns) = &previous.dns else {
         return Ok(Vec::new());
     };
-    let (Some(dns), Some(mesh)) = (&report.dns, &report.mesh) else {
-        return Ok(Vec::new());
+    let (engine, paths, hosts) = (upgrade.engine, upgrade.paths, previous.nicknames());
+    let claims = weave_dns::stored_claims(upgrade.store);
+    let is_settled = |id: &str, shared: &Shared<'_>| {
+        claims.contains(&(short_id(id).to_owned(), shared.theirs.name.clone()))
     };
 
-    let hosts = mesh.nicknames();
-    let mut shared = shared_names(&dns.entries, mesh.id, dns.domain.as_str());
-    let added = shared.remove(&None).unwrap_or_default();
-    let mut risks = Vec::from_iter(added.iter().map(|one| {
-        format!(
-            "the added name {} has other addresses on {}, and only one host will keep it; add all \
-             its addresses on both, or remove it on one",
-            one.name,
-            hosts.unique(one.theirs.peer)
-        )
-    }));
+    let mut harms = Vec::new();
+    let mut shared = shared_names(&dns.entries, previous.mesh.id, &dns.domain);
+    for one in shared.remove(&None).unwrap_or_default() {
+        if !is_settled("", &one) {
+            let message = format!(
+                "the added name {} has other addresses on {}, and only one host would keep it",
+                one.name,
+                hosts.unique(one.theirs.peer)
+            );
+            let remedy = "add all its addresses on both hosts, or remove it on one";
+            harms.push(Harm::new(Kind::NameLost, one.name, message, remedy));
+        }
+    }
 
     let root = DataRoot::in_use(paths).unwrap_or_default().resolve(paths);
     for container in engine.containers().await? {
@@ -57,11 +61,13 @@ pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Vec<String>, 
         };
         let stored = StoredContainer::read(&root, &container.id)?;
         if let Some(holder) = data_holder(engine, &stored, &stored.labels).await {
-            let at_risk = names.iter().filter(|one| is_claimed(one, &stored, &holder));
-            risks.extend(describe(&stored.name, &holder, at_risk.collect(), &hosts));
+            let mut at_risk = Vec::from_iter(names);
+            at_risk
+                .retain(|one| is_claimed(one, &stored, &holder) && !is_settled(&container.id, one));
+            harms.extend(describe(&stored.name, &holder, at_risk, &hosts));
         }
     }
-    Ok(risks)
+    Ok(harms)
 }
 
 /// Returns the names that this host shares with another, by the name of their container.
@@ -120,16 +126,21 @@ fn describe(
     holder: &DataHolder,
     names: Vec<&Shared<'_>>,
     hosts: &Nicknames,
-) -> Option<String> {
+) -> Option<Harm> {
     let theirs = names.first()?.theirs;
-    Some(format!(
-        "container {container} ({}) will lose the name {} if {} on {} holds data too and is newer; \
-         remove one of them or, if they are replicas, give each the label {REPLICAS}=true",
+    let message = format!(
+        "container {container} ({}) shares the name {} with {} on {}, and if that holds data too, \
+         the older of them would lose the name and all its clients to the newer",
         holder.data,
         short_list(BTreeSet::from_iter(names.iter().map(|one| one.name))),
         theirs.container.as_deref().unwrap_or("its namesake"),
         hosts.unique(theirs.peer),
-    ))
+    );
+    let remedy = format!(
+        "before you upgrade, remove one of them or give it other names or, if they are replicas, \
+         recreate each with the label {REPLICAS}=true"
+    );
+    Some(Harm::new(Kind::NameLost, container, message, remedy))
 }
 
 #[cfg(test)]

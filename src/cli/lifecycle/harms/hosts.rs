@@ -1,0 +1,103 @@
+//! Finds out whether a launch would cut this host off from the others.
+
+use std::collections::BTreeSet;
+
+use weave_common::nicknames::short_list;
+
+use super::previous::{Previous, is_early};
+use super::{Harm, Kind, Upgrade};
+use crate::cli::error::CommandError;
+
+/// Checks the versions of the connected hosts.
+pub(super) fn incompatible(previous: &Previous) -> Option<Harm> {
+    let peers = previous.mesh.peers.iter();
+    let others = peers.filter(|peer| peer.reachable && peer.id != previous.mesh.id);
+    let early = Vec::from_iter(
+        others
+            .filter(|peer| is_early(&peer.version))
+            .map(|peer| peer.id),
+    );
+    if early.is_empty() {
+        return None;
+    }
+
+    let hosts = previous.nicknames().list(early);
+    let message = format!(
+        "this version does not work with that of {hosts}, so this host would be cut off from \
+         their addresses, names or traffic until they are upgraded too"
+    );
+    let remedy = "upgrade all hosts together, in a maintenance window";
+    Some(Harm::new(Kind::HostCutOff, "version", message, remedy))
+}
+
+/// Checks a host whose daemon has failed to describe the mesh. Only that daemon knows the other hosts'
+/// versions and names, which matter if its state is from an early version.
+pub(super) fn unknown(upgrade: &Upgrade<'_>, error: &CommandError) -> Option<Harm> {
+    let peers = weave_mesh::peers_before_pairing(upgrade.store);
+    if peers.is_empty() {
+        return None;
+    }
+
+    let (name, hosts) = (&upgrade.plugin.name, short_list(peers));
+    let (cause, remedy) = if upgrade.plugin.enabled {
+        let cause = error.to_string();
+        let cause = cause.lines().next().unwrap_or_default().to_owned();
+        (cause, "try again once `weave status` works".to_owned())
+    } else {
+        let remedy = format!("run `docker plugin enable {name}`, and try again");
+        ("the previous version is stopped".to_owned(), remedy)
+    };
+    let message = format!(
+        "cannot check whether this host would be cut off from {hosts}, or its containers would \
+         lose names to them: {cause}"
+    );
+    Some(Harm::new(Kind::Unchecked, name, message, remedy))
+}
+
+/// Checks the `port` of a connected host, given those that it and its peers use now.
+pub(in crate::cli) fn port(port: u16, in_use: &BTreeSet<u16>) -> Option<Harm> {
+    let message = format!(
+        "no connected host uses the port {port}, so this host's containers would be cut off"
+    );
+    let remedy = "to change it on all hosts, run `weave stop` before `weave launch` on each";
+    (!in_use.contains(&port)).then(|| Harm::new(Kind::HostCutOff, "port", message, remedy))
+}
+
+/// Returns the harm of a password that no other host has. `edited` is the user's own file with it.
+pub(in crate::cli) fn password(edited: Option<&str>) -> Harm {
+    let mut remedy = "to change the password on all hosts, run `weave password --change --stdin`, \
+                      and to move this host to another mesh, run `weave stop` first"
+        .to_owned();
+    if let Some(file) = edited {
+        remedy += &format!("; if you have edited {file}, put the previous password back");
+    }
+
+    let message = "no other host has the new password, so it would shut this host out of the mesh";
+    Harm::new(Kind::HostCutOff, "password", message, remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weave_common::types::PeerId;
+
+    use super::*;
+
+    #[test]
+    fn only_a_connected_host_of_an_early_version_is_incompatible() {
+        let [me, other] = [1, 2].map(|byte| PeerId::from_bytes([byte; 16]));
+        for (version, reachable, is_harmed) in [
+            ("3.0.0", true, true),
+            ("3.0.0", false, false),
+            ("3.0.0+f0543944", true, false),
+        ] {
+            let peers = json!([
+                {"id": me, "nickname": "me", "version": "3.0.0", "reachable": true},
+                {"id": other, "nickname": "other", "version": version, "reachable": reachable},
+            ]);
+            let report = json!({"version": "3.0.0", "mesh": {"id": me, "peers": peers}});
+            let previous = serde_json::from_value(report).unwrap();
+            assert_eq!(incompatible(&previous).is_some(), is_harmed, "{version}");
+        }
+    }
+}

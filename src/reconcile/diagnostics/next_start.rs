@@ -1,0 +1,39 @@
+//! Reports the containers and services that run now, but would stay down after a reboot.
+
+use weave_common::warnings::{Code, Warning};
+use weave_plugin::next_start::{Host, Refusal};
+
+use super::snapshot::Snapshot;
+
+pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
+    let defaults = match &snapshot.unreadable_defaults {
+        Some(cause) => Err(cause.clone()),
+        None => Ok(snapshot.bridge_defaults.clone()),
+    };
+    let host = Host {
+        networks: &snapshot.networks,
+        own_networks: snapshot.own_networks().map(|one| one.id.as_str()).collect(),
+        tasks: &snapshot.mislabelled_tasks,
+        defaults: &defaults,
+    };
+
+    let mut outages = Vec::new();
+    let mut report = |kind: &str, name: &str, Refusal { cause, remedy }| {
+        let message = format!("{kind} {name} cannot start again: {cause}");
+        let warning = Warning::new(Code::START_REFUSED, message, remedy);
+        outages.push(warning.about(name).outage());
+    };
+    for container in snapshot.containers.running() {
+        if let Some(labels) = snapshot.labels.get(&container.name)
+            && let Err(refusal) = host.check(container, labels)
+        {
+            report("container", &container.name, refusal);
+        }
+    }
+    for service in &snapshot.services {
+        if let Err(refusal) = host.check_service(service) {
+            report("the tasks of service", &service.spec.name, refusal);
+        }
+    }
+    outages
+}
