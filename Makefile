@@ -13,7 +13,9 @@ PARALLEL := .ci/parallel.sh
 RECORD := .ci/record.sh
 # What upgrade-test starts from. People run this version, so it never moves merely to make the test
 # pass: a failure means that their upgrade would fail too.
-PREVIOUS_RELEASE := 0c15458a
+PREVIOUS_RELEASE := f0543944
+# The earlier versions whose stored data must open too.
+EARLIER_RELEASES := 0c15458a 766e36a1
 # The Cargo profile of the tests, and of the plugin in the targets that share their build.
 TEST_PROFILE = $(or $(PROFILE),dev)
 # Tests that need root are marked as ignored, and so are those that only run by hand.
@@ -73,8 +75,8 @@ release-deps: ## also install the tools that make release needs
 test-deps: ## also install test dependencies
 	@$(PART) dependencies rootfs-build/deps.sh tests
 
-long-deps: test-deps ## also install the dependencies of the checks that the gate leaves out
-	@rootfs-build/deps.sh long
+long-deps: test-deps ## also install the dependencies of the checks that make test leaves out
+	@$(PART) 'further dependencies' rootfs-build/deps.sh long
 
 plugin: ## build the static binary and the bundle in plugin/ (PROFILE=dev skips optimisation)
 	@$(PART) 'build of the plugin' rootfs-build/build.sh
@@ -129,8 +131,8 @@ engines:
 	@$(PART) 'download of cloud-init' tests/lab/host/cloud_init.sh
 
 lab-test: export PROFILE ?= dev
-lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,engines) ## cases on real engines (TEST=part of a name, ENGINE=28|26|20.10|current|native, CASES=core|gate, PROFILE=release)
-	@$(PART) '$(strip $(CASES) cases on real engines)' tests/lab/run.sh $(TEST)
+lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,engines) ## cases on real engines (TEST=part of a name, ENGINE=28|26|20.10|current|native, CASES=core|COMMIT, PROFILE=release)
+	@$(PART) 'cases on real engines' tests/lab/run.sh $(TEST)
 
 own-engine-test: export PROFILE ?= dev
 own-engine-test: $(if $(BUNDLE),,plugin) ## follow the README on this machine's own Docker Engine, unless it has Weave Net
@@ -143,12 +145,10 @@ test: root test-deps $(if $(BUNDLE),,plugin) ## the Rust tests with short simula
 	@echo 'make test: all tests passed.'
 
 # Lab hosts share the machine's /usr/local, so none may run while the README installs into it.
-test-all: export PROFILE ?= gate
-test-all: export EFFORT ?= 10
-test-all: root test-deps ## what CI runs: make test with longer simulations, the other cases, and make check
-	@$(PARALLEL) 'own-engine-test test CASES=gate' check
+test-all: root long-deps ## what CI runs: make test with the last commit's cases (CASES=all or another commit), and make check
+	@$(PARALLEL) 'own-engine-test test CASES=$(or $(CASES),HEAD)' check
 
-# Not part of `make test-all`: it is ten times the effort of the simulations there.
+# Not part of `make test-all`: it is fifty times the effort of the simulations there.
 simulation-test: export PROFILE ?= gate
 simulation-test: export EFFORT ?= 100
 simulation-test: ## run the simulations with all their seeds and peers (EFFORT=per cent of that)
@@ -186,7 +186,7 @@ chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos
 	python3 -m tests.chaos --self-check
 
 release-check: root long-deps ## check a release candidate: every lab case and the upgrade, with the release build or BINARY=, and the simulations
-	@$(RECORD) lab-test upgrade-test 'simulation-test PROFILE=gate'
+	@$(RECORD) lab-test upgrade-test $(EARLIER_RELEASES:%='upgrade-test FROM=%') 'simulation-test PROFILE=gate'
 
 # vm-test would reuse the bundles of an earlier commit, and needs more than one BINARY. The datapath
 # benchmark comes last, because it changes benches/RESULTS.md.

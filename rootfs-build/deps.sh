@@ -2,7 +2,7 @@
 # Installs the build and runtime dependencies on Debian and Ubuntu. The arguments `demo`, `kernels`
 # and `release` add those of `make demo`, `make kernel-test` and `make release`, and `tests` those of
 # all other checks, tests and benchmarks. Downloads only what is missing, and nothing listens on a port.
-# `long` adds what only the checks outside the gate need.
+# `long` adds what `make test` does not need.
 # ARCH=amd64 or arm64 adds the toolchain for that architecture.
 set -euo pipefail
 export DEBIAN_FRONTEND=noninteractive

@@ -24,7 +24,7 @@ jobs:
     env:
       ENGINE: ${{ matrix.engine }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     # The gate needs Debian and root. The lab's Engines create cgroups, load kernel modules, and
     # keep their data in /var/lib, which must not be on overlayfs.
     container:

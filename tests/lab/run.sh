@@ -2,7 +2,7 @@
 # Runs the cases whose path below cases/ contains one of the PATTERNs (default: all), each in a
 # fresh lab with the engine selected by ENGINE, and checks for leaks and crashes after each. Cases
 # mostly wait, so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
-# CASES=core selects only the cases in core-cases.txt, and CASES=gate omits those in release-cases.txt.
+# CASES narrows the cases down, as select.sh describes. Those with a line `# Alone:` run after all others.
 set -uo pipefail
 
 HERE=$(cd "$(dirname "$0")" && pwd)
@@ -18,30 +18,16 @@ flock -n 9 || { echo "tests are already running in lab '$LAB': choose another na
 
 lab() { "$HERE/lab.sh" "$@"; }
 
-[[ ${CASES:-} =~ ^(core|gate|)$ ]] || { echo "expected CASES=core or CASES=gate, got '$CASES'" >&2; exit 2; }
-declare -A set_of
-for set in core release; do
-  while read -r name; do
-    [[ -e $HERE/cases/$name.sh ]] || { echo "$set-cases.txt lists $name, which does not exist" >&2; exit 2; }
-    set_of[$name]=$set
-  done < <(grep -v '^#' "$HERE/$set-cases.txt")
-done
-
 # Lists the selected cases, long ones first so that the lanes finish at about the same time.
 cases() { # [PATTERN...]
-  local file name pattern rank
-  for file in "$HERE"/cases/*/*.sh; do
-    name=${file#"$HERE/cases/"} name=${name%.sh}
-    [[ ${CASES:-} != core || ${set_of[$name]:-} == core ]] || continue
-    [[ ${CASES:-} != gate || ${set_of[$name]:-} != release ]] || continue
+  local name pattern
+  for name in $selected; do
     for pattern in "${@:-}"; do
       [[ $name == *"$pattern"* ]] || continue
-      rank=1
-      ! grep -q '^# Long:' "$file" || rank=0
-      echo "$rank $name"
+      echo "$name"
       break
     done
-  done | sort -s -n -k 1,1 | cut -d' ' -f2
+  done
 }
 
 show_hosts() {
@@ -139,8 +125,24 @@ lane() { # N
   done
 }
 
-cases "$@" >"$logs/queue"
-count=$(wc -l <"$logs/queue")
+run_lanes() { # COUNT NAME...
+  local number
+  (($# > 1)) || return 0
+  printf '%s\n' "${@:2}" >"$logs/queue"
+  pids=()
+  for ((number = 1; number <= $1; number++)); do
+    lane "$number" 9>&- &
+    pids+=($!)
+  done
+  wait "${pids[@]}"
+}
+
+selected=$("$HERE/select.sh") || exit 2
+together=() alone=()
+for name in $(cases "$@"); do
+  if grep -q '^# Alone:' "$HERE/cases/$name.sh"; then alone+=("$name"); else together+=("$name"); fi
+done
+count=$((${#together[@]} + ${#alone[@]}))
 ((count > 0)) || { echo "no case matches '$*'" >&2; exit 2; }
 
 # Fetch the engine and build the host templates once, before the lanes start.
@@ -155,11 +157,8 @@ lab template "$templates" || exit 1
 export LAB_TEMPLATES=$templates
 
 : >"$logs/verdicts"
-for ((number = 1; number <= lanes; number++)); do
-  lane "$number" 9>&- &
-  pids+=($!)
-done
-wait "${pids[@]}"
+run_lanes "$lanes" "${together[@]}"
+run_lanes 1 "${alone[@]}"
 
 grep '^not ok' "$logs/verdicts" | cut -c -300
 # Count passes, since a killed lane records no result for its case.

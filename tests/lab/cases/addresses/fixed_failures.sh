@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # A fixed address survives restarts, a partition, a power failure and a change of leader.
-# Long: swarm takes a while to give a node up.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/fixed_ip.sh"
 

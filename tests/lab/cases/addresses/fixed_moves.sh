@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # A fixed address moves between hosts twenty times without a leak, and garbage collection keeps it.
-# Long: it outlasts the grace period of the garbage collector.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/fixed_ip.sh"
 . "$LIB/addresses.sh"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # A service is removed while the leader that allocated its addresses is down. The former leader
 # reclaims them, and keeps those of a service, a pending task and a standalone container.
-# Long: it waits for the garbage collector's grace period.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 

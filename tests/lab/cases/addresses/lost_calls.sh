@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Calls from Docker are lost. Addresses, endpoints and devices that it no longer uses are reclaimed,
 # and a container that is still starting keeps its address.
-# Long: it waits for Docker's retries and the garbage collector's grace period.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 

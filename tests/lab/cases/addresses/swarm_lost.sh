@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The swarm manager, which allocates for all nodes, loses its IPAM state, with and without an engine
 # restart. No task's address is allocated twice.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The guide's Traefik loses no route when Weave Net is upgraded or stopped, when the password changes,
 # or when hosts reboot. A failed host's containers leave.
-# Long: it waits for several restarts and a failure.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/catalog.sh"
 

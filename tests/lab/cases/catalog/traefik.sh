@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # Runs the real Traefik on a catalog, and changes its containers under a steady client.
-# Long: it starts Traefik and Compose.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/catalog.sh"
 trust_underlay

@@ -3,7 +3,6 @@
 # client outside and the containers must reach the same things and see the same addresses. Otherwise the project must be
 # refused, warned of or explained by a trace, and the row says with which words. The rows follow the Compose specification (05-services,
 # 06-networks) and the documentation of the bridge driver.
-# Long: it starts two projects for each row.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Follows docs/guides/production.md with the real Traefik, Prometheus and PostgreSQL, under a steady
 # stream of requests. Only the death of a host may lose any.
-# Long: it builds images, and waits for an alert.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"
 template=image

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Follows the swarm's part of docs/guides/production.md with the real Traefik and PostgreSQL, under a
 # steady stream of HTTPS requests. Only the plugin's upgrade and the death of a node may lose any.
-# Long: it builds, pushes and pulls images.
 export PLUGIN=weave:latest
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Runs the commands of the README, the tutorial and the swarm guide verbatim, starting with only the
 # binary.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"

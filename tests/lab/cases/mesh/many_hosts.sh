@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Everyday operations on 24 hosts. Only 13 form a full mesh, so most pairs have no session until
 # their containers talk to each other.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 

@@ -1,5 +1,4 @@
 #!/usr/bin/env bash
-# Long: waits for an unused relay to expire.
 # A chain of four hosts, with containers only at its ends. The relays keep their paths while the idle
 # ends depend on them, and give them up afterwards.
 . "$(dirname "$0")/../../lib/hosts.sh"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The same containers run once on bridge networks of one host, and once on our networks across three
 # hosts. Without any DNS flag or setting, their queries must get the same responses.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/names.sh"
 
 mesh_up 3

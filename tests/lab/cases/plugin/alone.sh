@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # Follows docs/guides/swarm.md on nodes that have nothing but the plugin, under an alias.
-# Long: it waits for the end of an outage that the daemon has inherited.
 export PLUGIN=weave:latest
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"

@@ -1,5 +1,4 @@
 #!/usr/bin/env bash
-# Long: scheduled first.
 # Engine 20.10 closes API connections after five idle minutes. The daemon must not mistake that for
 # an engine shutdown, and must still be able to inspect containers afterwards.
 . "$(dirname "$0")/../../lib/hosts.sh"

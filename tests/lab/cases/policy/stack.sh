@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # Takes the shop in examples/ from audit to enforcement in a swarm, through virtual IPs.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
 export COMPARE_TRACE=1

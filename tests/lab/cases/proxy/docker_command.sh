@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The Docker CLI gets the same results through the proxy as directly, including BuildKit builds
 # where available.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Through the proxy, three Compose services on two hosts reach each other by name, and the Docker
 # SDK for Python gets the same results as directly.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The API proxy puts containers without an explicit network on `weave`. Their address and names are
 # ready before the first process runs, and survive restarts. Other containers are left unchanged.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 

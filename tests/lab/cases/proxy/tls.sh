@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The proxy inherits TLS settings from dockerd's command line, environment or configuration file, or
 # takes them explicitly. It requires client certificates and reloads renewed certificates.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 

@@ -1,5 +1,4 @@
 #!/usr/bin/env bash
-# Long: waits for a stop signal to expire.
 # The status tells why a port serves nobody, and a container that survives SIGTERM returns.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"

@@ -2,7 +2,6 @@
 # Names, published ports, virtual IPs, the catalog and the status agree on which replicas can serve. Of two
 # replicas, that on host 3 goes through every state. Names exist on standalone hosts, and virtual IPs in a swarm.
 # Established UDP flows follow the same rule, and TCP connections to a dead host end.
-# Long: it builds two meshes.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/catalog.sh"
 . "$LIB/services.sh"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Tasks are removed from load balancing when their health check fails, they die or their host dies.
 # UDP flows move to another task, and connections to other tasks are unaffected.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # With hundreds of services on one network, the cost of a connection does not grow with their
 # number, and updates still apply.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 SERVICES=${SERVICES:-300}

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Services on several networks, attached containers, dnsrr services, published ports, and cleanup
 # after a service or container is removed.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 

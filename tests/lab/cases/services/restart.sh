@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Virtual IPs keep working across daemon restarts, manager outages, manager changes and a restart of
 # all managers.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # No connections are lost during scaling, a rolling update or a drain, at 500 connections per
 # second.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 

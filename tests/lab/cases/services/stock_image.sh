@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # nginx without a health check loses no request in a scale-down, a rolling update or a drain, whether its clients use a
 # virtual IP, a `dnsrr` name or a published port.
+# Alone: its tasks, dockerd and the daemon all have to act within the two seconds that Docker allows.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/nginx.sh"
 . "$LIB/services.sh"

@@ -2,7 +2,6 @@
 # Scales from one task to SCALE tasks and back under RATE connections per second. No connection is
 # lost, and every task receives traffic. Engines start only a few containers per second, so a larger
 # SCALE takes longer.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 SCALE=${SCALE:-30}

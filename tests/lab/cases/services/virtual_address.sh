@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # A service's virtual IP balances TCP, UDP, SCTP and ICMP traffic across tasks on all hosts, and
 # preserves the client's source address.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/listing.sh"
 . "$LIB/services.sh"

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # Ways to break the services of a Compose project, and ordinary operations that must raise no alarm.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/day_two.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Faults of hosts, links, ports, disks and labels, and ordinary operations on hosts. The status of
 # another host fails if and only if users are affected, and its first warning names the cause.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/day_two.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Ways to break a swarm service, and ordinary operations that must raise no alarm. The status is that
 # of a worker without tasks.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/day_two.sh"
 

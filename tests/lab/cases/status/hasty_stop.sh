@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Docker stops right after a change, as it does in a script. Whether the absence of the host is an outage
 # depends on what ran there at that moment.
-# Long: waits until stopped hosts count as lost.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/outages.sh"
@@ -21,7 +20,7 @@ wait_for 40 has_row 1 '.*!.*given-up.*'
 d 2 rm -f app2 >/dev/null
 wait_for 20 status_omits 1 app2
 run 2 app2 weave --restart always
-pause 1
+wait_for 10 weave 2 dns-lookup app2
 lab dockerd 2 stop
 
 # On host 3, the last containers have just been disconnected or removed.
@@ -31,6 +30,7 @@ lab dockerd 3 stop
 
 # Host 4 has no containers, and its daemon has just started.
 restart_plugin 4
+wait_for 10 has_connections 4 1
 pause 1
 lab dockerd 4 stop
 

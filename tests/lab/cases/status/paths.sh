@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Loss, a relay and the fallback to TCP are reported until they end, also by a host that is at
 # neither end of the path.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/outages.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Every host lists the services of all hosts, and reports a crash loop, a full subnet and a dead
 # host. Replicas, a restart of the daemon and `weave reset` leave no warning.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 . "$LIB/outages.sh"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # A worker's and the manager's engines are stopped and killed. Tasks recover, and the scope stays
 # global although the Docker API is unavailable when plugins start.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 swarm_up 3

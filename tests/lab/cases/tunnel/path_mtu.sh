@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The tunnel tracks the path MTU under load. Transfers do not stall, large datagrams arrive, and
 # senders of oversized packets get an ICMP error.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/path_mtu.sh"
 

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # A router between two hosts with MTU 9000 lowers its own MTU, with and without ICMP errors. The
 # tunnel adapts in both cases, and no transfer stalls.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/path_mtu.sh"
 

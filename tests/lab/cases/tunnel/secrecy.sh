@@ -2,7 +2,6 @@
 # With a password, all container traffic is encrypted. Through a bulk transfer, a path change and a
 # daemon crash, neither the underlay nor the relay sees VXLAN, payloads, container addresses or the
 # network name.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3 WEAVE_PASSWORD=correct-horse

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # While UDP is blocked, the tunnel falls back to TCP, on a trusted subnet too.
-# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
