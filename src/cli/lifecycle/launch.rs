@@ -255,7 +255,9 @@ struct Switches {
 struct Plan {
     /// This executable.
     program: Vec<u8>,
-    /// Whether the plugin has another executable.
+    /// Whether the plugin has this executable.
+    is_installed: bool,
+    /// Whether the plugin is known to have another one.
     is_upgrade: bool,
     /// The settings to give to the plugin.
     wanted: RawSettings,
@@ -412,6 +414,7 @@ impl<'a> Launcher<'a> {
         };
 
         Ok(Plan {
+            is_installed: is_same_program,
             is_upgrade: installed.is_some() && !is_same_program,
             program,
             wanted,
@@ -427,17 +430,18 @@ impl<'a> Launcher<'a> {
 
     /// Returns what the plan would harm. Changes nothing.
     async fn find_harms(&self, plan: &Plan, switches: Switches) -> Result<Vec<Harm>, CommandError> {
+        let upgrade = Upgrade {
+            engine: self.engine,
+            client: self.client,
+            paths: self.paths,
+            store: &self.store,
+            plugin: self.plugin.as_ref(),
+        };
+
+        // If the installed executable is unreadable, only its daemon can tell what it is.
+        let is_other_version = self.before.version.as_deref() != Some(VERSION);
         let mut harms = Vec::new();
-        if let Some(plugin) = &self.plugin
-            && plan.is_upgrade
-        {
-            let upgrade = Upgrade {
-                engine: self.engine,
-                client: self.client,
-                paths: self.paths,
-                store: &self.store,
-                plugin,
-            };
+        if plan.is_upgrade || (!plan.is_installed && is_other_version) {
             harms = upgrade.harms().await;
         }
 
@@ -472,14 +476,17 @@ impl<'a> Launcher<'a> {
             }
         }
 
+        if plan.is_installed && plan.method != Method::RestartPlugin {
+            return Ok(needs);
+        }
+
         let size = plan.program.len() as u64;
-        let for_plugin = match &self.plugin {
-            Some(_) if plan.method != Method::RestartPlugin && !plan.is_upgrade => {
-                return Ok(needs);
-            }
-            Some(_) if !plan.is_upgrade => disk::FOR_SETTINGS,
-            Some(plugin) if bundle::has_manifest(plugin) => size + disk::FOR_SETTINGS,
-            _ => size * disk::COPIES_IN_NEW_PLUGIN,
+        let for_plugin = if plan.is_installed {
+            disk::FOR_SETTINGS
+        } else if plan.is_upgrade && self.plugin.as_ref().is_some_and(bundle::has_manifest) {
+            size + disk::FOR_SETTINGS
+        } else {
+            size * disk::COPIES_IN_NEW_PLUGIN
         };
         needs.push((
             bundle::directory(self.engine, self.paths).await?,

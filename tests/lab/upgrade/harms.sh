@@ -30,7 +30,11 @@ assert_eq "$(lookup 1 client db)" "$(address 1 db weave)" "the client's database
 scenario 'stopping the previous version does not get around that'
 quietly weave 1 stop
 assert_eq "$(findings 1)" "start-refused:mistyped unchecked:$PLUGIN" findings
-d 1 plugin enable "$PLUGIN" >/dev/null
+
+scenario 'nor does removing it'
+remove_plugin 1
+assert_eq "$(findings 1)" "unchecked:$PLUGIN" findings
+PROGRAM=$OLD quietly launch 1
 
 scenario 'after a forced upgrade, the newer database has the name, and all containers run'
 for number in 1 2; do upgrade_by_launch $number; done

@@ -6,7 +6,7 @@ use weave_common::nicknames::short_list;
 
 use super::previous::{Previous, is_early};
 use super::{Harm, Kind, Upgrade};
-use crate::cli::error::CommandError;
+use crate::cli::lifecycle::install;
 
 /// Checks the versions of the connected hosts.
 pub(super) fn incompatible(previous: &Previous) -> Option<Harm> {
@@ -30,22 +30,19 @@ pub(super) fn incompatible(previous: &Previous) -> Option<Harm> {
     Some(Harm::new(Kind::HostCutOff, "version", message, remedy))
 }
 
-/// Checks a host whose daemon has failed to describe the mesh. Only that daemon knows the other hosts'
+/// Checks a host whose daemon cannot describe the mesh. Only that daemon knows the other hosts'
 /// versions and names, which matter if its state is from an early version.
-pub(super) fn unknown(upgrade: &Upgrade<'_>, error: &CommandError) -> Option<Harm> {
+pub(super) fn unknown(upgrade: &Upgrade<'_>, cause: &str) -> Option<Harm> {
     let peers = weave_mesh::peers_before_pairing(upgrade.store);
     if peers.is_empty() {
         return None;
     }
 
-    let (name, hosts) = (&upgrade.plugin.name, short_list(peers));
-    let (cause, remedy) = if upgrade.plugin.enabled {
-        let cause = error.to_string();
-        let cause = cause.lines().next().unwrap_or_default().to_owned();
-        (cause, "try again once `weave status` works".to_owned())
-    } else {
-        let remedy = format!("run `docker plugin enable {name}`, and try again");
-        ("the previous version is stopped".to_owned(), remedy)
+    let (name, hosts) = (install::name(upgrade.plugin), short_list(peers));
+    let remedy = match upgrade.plugin {
+        Some(plugin) if plugin.enabled => "try again once `weave status` works".to_owned(),
+        Some(_) => format!("run `docker plugin enable {name}`, and try again"),
+        None => "launch the previous version, and try again".to_owned(),
     };
     let message = format!(
         "cannot check whether this host would be cut off from {hosts}, or its containers would \

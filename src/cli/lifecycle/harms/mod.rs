@@ -23,9 +23,10 @@ use serde::Serialize;
 use tokio::time::timeout;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_docker::engine::{Engine, Plugin};
+use weave_docker::engine::{Engine, EngineError, Plugin};
 
 use self::previous::Previous;
+use super::install;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 
@@ -85,13 +86,14 @@ pub(in crate::cli) fn refusal(harms: &[Harm]) -> CommandError {
     CommandError::Failed(text + "to accept all of that, repeat the command with --force")
 }
 
-/// A launch that gives the installed plugin another executable.
+/// A launch that may replace another version.
 pub(super) struct Upgrade<'a> {
     pub(super) engine: &'a Engine,
     pub(super) client: &'a Client,
     pub(super) paths: &'a Paths,
     pub(super) store: &'a Store,
-    pub(super) plugin: &'a Plugin,
+    /// `None` on a new host, and if the previous version has been removed.
+    pub(super) plugin: Option<&'a Plugin>,
 }
 
 impl Upgrade<'_> {
@@ -107,7 +109,7 @@ impl Upgrade<'_> {
         let message = format!("cannot check what the upgrade does to the containers: {cause}");
         harms.push(Harm::new(
             Kind::Unchecked,
-            &self.plugin.name,
+            install::name(self.plugin),
             message,
             "try again",
         ));
@@ -115,6 +117,16 @@ impl Upgrade<'_> {
     }
 
     async fn check(&self, harms: &mut Vec<Harm>) -> Result<(), CommandError> {
+        // Without a plugin, no container can start, but those that run can still lose their names.
+        if self.plugin.is_none() {
+            if let Some(harm) = hosts::unknown(self, "the previous version has been removed")
+                && self.has_containers().await?
+            {
+                harms.push(harm);
+            }
+            return Ok(());
+        }
+
         match Previous::read(self.client).await {
             Ok(previous) => {
                 harms.extend(hosts::incompatible(&previous));
@@ -122,10 +134,28 @@ impl Upgrade<'_> {
                 harms.extend(catalog::find(self.paths, &previous).await?);
             }
             // An upgrade may be the cure for a daemon that does not respond.
-            Err(error) => harms.extend(hosts::unknown(self, &error)),
+            Err(_) if self.plugin.is_some_and(|plugin| plugin.enabled) => {
+                harms.extend(hosts::unknown(
+                    self,
+                    "the previous version does not respond",
+                ));
+            }
+            Err(_) => harms.extend(hosts::unknown(self, "the previous version is stopped")),
         }
 
         harms.extend(next_start::find(self).await?);
         Ok(())
+    }
+
+    /// Returns whether any container runs on one of our networks.
+    async fn has_containers(&self) -> Result<bool, EngineError> {
+        let mut networks = self.engine.all_networks().await?;
+        networks.retain(|network| install::has_our_driver(network, None));
+
+        let containers = self.engine.containers().await?;
+        let mut endpoints = containers
+            .iter()
+            .flat_map(|one| one.network_settings.networks.values());
+        Ok(endpoints.any(|endpoint| networks.iter().any(|one| one.id == endpoint.network_id)))
     }
 }

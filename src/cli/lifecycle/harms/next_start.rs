@@ -9,7 +9,7 @@ use weave_plugin::next_start::{Host, Refusal};
 
 use super::{Harm, Kind, Upgrade};
 use crate::cli::error::CommandError;
-use crate::cli::lifecycle::install::has_our_driver;
+use crate::cli::lifecycle::install::{self, has_our_driver};
 
 /// The number of containers that are inspected at a time.
 const CONCURRENCY: usize = 8;
@@ -19,7 +19,7 @@ pub(super) async fn find(upgrade: &Upgrade<'_>) -> Result<Vec<Harm>, CommandErro
     let networks = engine.all_networks().await?;
     let own = networks
         .iter()
-        .filter(|one| has_our_driver(one, Some(&upgrade.plugin.name)));
+        .filter(|one| has_our_driver(one, Some(install::name(upgrade.plugin))));
     let data_root = DataRoot::in_use(paths).unwrap_or_default();
     let host = Host {
         networks: &networks,
@@ -78,7 +78,6 @@ mod tests {
     use serde_json::json;
     use weave_common::paths::Paths;
     use weave_common::store::Store;
-    use weave_docker::engine::Plugin;
     use weave_docker::testing::{FakeEngine, classic_image};
 
     use super::*;
@@ -123,7 +122,7 @@ mod tests {
             client: &Client::new(&paths),
             paths: &paths,
             store: &Store::at(paths.state()),
-            plugin: &Plugin::default(),
+            plugin: None,
         };
         let harms = find(&upgrade).await.unwrap();
         assert_eq!(
