@@ -23,9 +23,11 @@ use super::fields::object_mut;
 use super::links::{Link, without_link};
 use super::{ApiError, create, inspect, networks, ports, selection};
 
-/// The size in bytes beyond which Docker takes the body of `start` for settings (moby,
-/// `postContainersStart`).
-const MAX_START_BODY_SIZE: usize = 7;
+/// First API version in which Docker itself refuses settings in the body of `start`.
+const START_WITHOUT_SETTINGS: (u16, u16) = (1, 24);
+
+/// The size in bytes beyond which Docker takes that body for settings (moby, `postContainersStart`).
+const MAX_EMPTY_BODY_SIZE: usize = 7;
 
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -131,8 +133,8 @@ impl Rewriter {
                 }
                 Ok(response)
             }
-            // Before API version 1.24, Docker would apply the settings, and drop our networks.
-            Call::Resume(_) if body.len() > MAX_START_BODY_SIZE => Err(ApiError::new(
+            // Docker would take the container off its networks.
+            Call::Resume(_) if replaces_settings(&head, &body) => Err(ApiError::new(
                 400,
                 "cannot start a container with settings in the request; pass them to `create`",
             )),
@@ -375,6 +377,13 @@ fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
 /// Parses the API version in a path, such as `v1.41`.
 fn version_of(text: &str) -> Option<(u16, u16)> {
     parse_version(text.strip_prefix('v')?)
+}
+
+/// Returns whether a `start` request would replace the container's settings.
+fn replaces_settings(head: &Parts, body: &[u8]) -> bool {
+    let version = head.uri.path().split('/').nth(1).and_then(version_of);
+    version.is_some_and(|version| version < START_WITHOUT_SETTINGS)
+        && body.len() > MAX_EMPTY_BODY_SIZE
 }
 
 /// Returns the container name from the query string of `create`.

@@ -20,7 +20,8 @@ d 1 network create open >/dev/null
 d 1 network connect open guarded
 set_docker_config '{"default-network-opts": {"bridge": {"com.docker.network.bridge.host_binding_ipv4": "127.0.0.1"}}}'
 for name in guarded published; do wait_for 20 has_warning 1 start-refused "container $name"; done
-for number in 1 2; do wait_for 20 eval "! weave $number status --check"; done
+wait_for 20 status_shows 2 start-refused
+for number in 1 2; do assert_exit 1 start-refused weave $number status --check; done
 
 scenario 'an upgrade stops at them'
 PROGRAM=$next assert_stops 1 'start-refused:guarded start-refused:published'
