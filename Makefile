@@ -29,9 +29,10 @@ RUN_TESTS = cargo nextest run --locked --cargo-profile $(TEST_PROFILE) $(FAIL_ON
 else
 RUN_TESTS = cargo test --locked --no-fail-fast --profile $(TEST_PROFILE) $(FAIL_ON_PANIC) $(1) -- $(SELECTED_TESTS) --test-threads 1
 endif
-# The thousands of small unit tests compile four times faster unoptimised.
+# The thousands of small unit tests compile four times faster unoptimised. With PROFILE=dev, they share
+# the libraries of the plugin instead.
 PACKAGES := weave-net $(patsubst crates/%,weave-%,$(wildcard crates/*))
-UNIT_TESTS = --lib $(PACKAGES:%=--config profile.$(TEST_PROFILE).package.%.opt-level=0)
+UNIT_TESTS = --lib $(if $(filter-out dev,$(TEST_PROFILE)),$(PACKAGES:%=--config profile.$(TEST_PROFILE).package.%.opt-level=0))
 
 # make would expand `$` in a password, and show it in the process list for the whole build.
 DAEMON_SETTINGS := $(filter-out WEAVE_LAB_%,$(filter SETTINGS EXTRA_ARGS WEAVE_% IPALLOC_%,$(.VARIABLES)))

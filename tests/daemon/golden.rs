@@ -18,7 +18,6 @@ fn assert_whole(daemon: &Daemon, capture: &Path) {
         ("ipam lookup low", "10.32.0.77/12"),
         ("ipam lookup high", "10.47.0.77/12"),
         ("status ipam", "host2"),
-        ("status networks", "10.32.0.0/12"),
         ("ps weave:expose", "10.99.0.1/24"),
         ("dns-lookup golden", "203.0.113.1"),
         ("status targets", "192.0.2.9:7000"),
@@ -26,7 +25,10 @@ fn assert_whole(daemon: &Daemon, capture: &Path) {
     ] {
         daemon.wait_for_output(command, expected);
     }
+
+    // A host with only the plugin has neither the local network `weave` nor the proxy.
     if capture.join("var/lib/weave/launch.json").exists() {
+        daemon.wait_for_output("status networks", "10.32.0.0/12");
         daemon.wait_for_output("env", "the proxy is off");
     }
 
@@ -84,6 +86,7 @@ fn every_damaged_file_is_kept_and_reported() {
         "docker-data-root.json",
         "ipv6-forwarding.json",
         "logged-outages.json",
+        "rebuilt-hosts.json",
         "scope-restarts.json",
         "service-faults.json",
     ];
