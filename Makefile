@@ -146,10 +146,12 @@ test: root test-deps $(if $(BUNDLE),,plugin) ## the Rust tests with short simula
 	@echo 'make test: all tests passed.'
 
 # Lab hosts share the machine's /usr/local, so none may run while the README installs into it.
-test-all: root long-deps ## what CI runs: make test with the last commit's cases (CASES=all or another commit), and make check
-	@$(PARALLEL) 'own-engine-test test CASES=$(or $(CASES),HEAD)' check
+test-all: export EFFORT ?= 1
+test-all: root long-deps ## what CI runs: make test, make check, and the last commit's cases (CASES=all or another commit)
+	@cases=$(or $(CASES),HEAD); $(PARALLEL) "own-engine-test test CASES=$$cases STAGE=1" check; code=$$?; \
+	  $(PARALLEL) "lab-test CASES=$$cases STAGE=2 BUNDLE=$${BUNDLE:-$$PWD/plugin}" && exit $$code
 
-# Not part of `make test-all`: it is fifty times the effort of the simulations there.
+# Not part of `make test-all`: it is a hundred times the effort of the simulations there.
 simulation-test: export PROFILE ?= gate
 simulation-test: export EFFORT ?= 100
 simulation-test: ## run the simulations with all their seeds and peers (EFFORT=per cent of that)

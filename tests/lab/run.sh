@@ -2,7 +2,11 @@
 # Runs the cases whose path below cases/ contains one of the PATTERNs (default: all), each in a
 # fresh lab with the engine selected by ENGINE, and checks for leaks and crashes after each. Cases
 # mostly wait, so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
-# CASES narrows the cases down, as select.sh describes. Those with a line `# Alone:` run after all others.
+# CASES narrows the cases down, as select.sh describes. Those with a line `# Alone:` run by themselves.
+#
+# The gate runs a commit's cases in two stages. STAGE=1 is the core cases and the share, beside the build
+# of the Rust tests. STAGE=2 is the rest, of which a changed subject's case starts only if it is expected
+# to end before the Unix time DEADLINE.
 set -uo pipefail
 
 HERE=$(cd "$(dirname "$0")" && pwd)
@@ -18,16 +22,25 @@ flock -n 9 || { echo "tests are already running in lab '$LAB': choose another na
 
 lab() { "$HERE/lab.sh" "$@"; }
 
-# Lists the selected cases, long ones first so that the lanes finish at about the same time.
-cases() { # [PATTERN...]
-  local name pattern
-  for name in $selected; do
+# Prints the lines of select.sh whose case contains one of the patterns.
+matching() { # [PATTERN...]
+  local line pattern
+  while read -r line; do
     for pattern in "${@:-}"; do
-      [[ $name == *"$pattern"* ]] || continue
-      echo "$name"
+      [[ ${line%% *} == *"$pattern"* ]] || continue
+      echo "$line"
       break
     done
   done
+}
+
+# Prints why each of the selected cases is selected, and how to repeat that.
+explain() { # LINES
+  local reason
+  for reason in core share changed; do
+    awk -v reason=$reason '$3 == reason {print $1}' <<<"$1" | xargs -r echo "$reason:" | fold -sw 120
+  done
+  echo "selected $(wc -l <<<"$1") cases; CASES=$(git -C "$HERE" rev-parse --short=8 "$CASES") repeats that, and CASES=all selects all"
 }
 
 show_hosts() {
@@ -86,15 +99,20 @@ check_for_crashes() { # LOG
   return 1
 }
 
-# Pops the next case from the queue. Fails if the queue is empty.
+# Pops the next case from the queue, past those for which no time is left. Fails if the queue is empty.
 next_case() {
   (
     flock 8
-    local name
-    name=$(head -n 1 "$logs/queue")
-    [[ -n $name ]] || exit 1
-    sed -i 1d "$logs/queue"
-    echo "$name"
+    local name duration reason
+    while read -r name duration reason <"$logs/queue"; do
+      sed -i 1d "$logs/queue"
+      if [[ $reason != changed || -z ${DEADLINE:-} ]] || ((EPOCHSECONDS + duration <= DEADLINE)); then
+        echo "$name"
+        exit
+      fi
+      echo "$name" >>"$logs/left-out"
+    done
+    exit 1
   ) 8>"$logs/queue.lock"
 }
 
@@ -125,7 +143,7 @@ lane() { # N
   done
 }
 
-run_lanes() { # COUNT NAME...
+run_lanes() { # COUNT LINE...
   local number
   (($# > 1)) || return 0
   printf '%s\n' "${@:2}" >"$logs/queue"
@@ -137,13 +155,21 @@ run_lanes() { # COUNT NAME...
   wait "${pids[@]}"
 }
 
-selected=$("$HERE/select.sh") || exit 2
+selected=$("$HERE/select.sh" | matching "$@") || exit 2
+[[ -n $selected ]] || { echo "no case matches '$*'" >&2; exit 2; }
+[[ ${CASES:-all} =~ ^(all|core)$ || ${STAGE:-} == 2 ]] || explain "$selected"
+
 together=() alone=()
-for name in $(cases "$@"); do
-  if grep -q '^# Alone:' "$HERE/cases/$name.sh"; then alone+=("$name"); else together+=("$name"); fi
-done
+while read -r line; do
+  if grep -q '^# Alone:' "$HERE/cases/${line%% *}.sh"; then
+    [[ ${STAGE:-} == 1 ]] || alone+=("$line")
+  else
+    [[ $line == *' changed' ]] && stage=2 || stage=1
+    [[ ${STAGE:-$stage} != "$stage" ]] || together+=("$line")
+  fi
+done <<<"$selected"
 count=$((${#together[@]} + ${#alone[@]}))
-((count > 0)) || { echo "no case matches '$*'" >&2; exit 2; }
+((count > 0)) || exit 0
 
 # Fetch the engine and build the host templates once, before the lanes start.
 "$HERE/host/engines.sh" "${ENGINE:-}" >/dev/null || exit 1
@@ -157,8 +183,15 @@ lab template "$templates" || exit 1
 export LAB_TEMPLATES=$templates
 
 : >"$logs/verdicts"
-run_lanes "$lanes" "${together[@]}"
+: >"$logs/left-out"
 run_lanes 1 "${alone[@]}"
+run_lanes "$lanes" "${together[@]}"
+
+if [[ -s $logs/left-out ]]; then
+  count=$((count - $(wc -l <"$logs/left-out")))
+  sort "$logs/left-out" | xargs echo 'left out:' | fold -sw 120
+  echo "no time was left for $(wc -l <"$logs/left-out") cases of the changed subjects"
+fi
 
 grep '^not ok' "$logs/verdicts" | cut -c -300
 # Count passes, since a killed lane records no result for its case.

@@ -1,23 +1,20 @@
 #!/usr/bin/env bash
-# Prints the names of the cases that CASES selects, longest first, and explains a commit's selection
-# on standard error.
+# Prints the cases that CASES selects in the order in which to start them, each as NAME SECONDS REASON.
 #
 #   all        every case
 #   core       those in core-cases.txt
-#   a commit   the core cases, that commit's share of all others, and the cases for what the commits up
-#              to it have changed
+#   a commit   the core cases, that commit's share of all others, and then the cases for what the commits
+#              up to it have changed
 #
-# A commit's selection depends only on the repository, so that anybody can repeat it. It takes a bounded
-# time, and any SHARES consecutive commits together select every case but those in slow-cases.txt.
+# A commit's selection depends only on the repository, so that anybody can repeat it. Any SHARES
+# consecutive commits together select every case but those in slow-cases.txt.
 set -euo pipefail
 shopt -s inherit_errexit
 export LC_ALL=C
 
-SHARES=10
+SHARES=16
 # How many commits count as the last ones.
 COMMITS=10
-# The most that a commit selects, in the seconds of durations.txt. Six cases run at a time.
-BUDGET=3600
 # The duration of a case that durations.txt lacks.
 DEFAULT_SECONDS=60
 
@@ -42,31 +39,27 @@ for directory in cases/*/; do
   grep -q "^$subject " subjects.txt || usage "subjects.txt lacks the subject $subject"
 done
 
+is_core() { grep -qxF "$1" core-cases.txt; } # NAME
+
 longest_first() { # NAME...
   local name
   for name; do echo "${seconds[$name]} $name"; done | sort -k 1,1nr -k 2 | cut -d' ' -f2
 }
 
-total=0 added=()
-add() { # NAME
-  [[ ! -v is_selected[$1] ]] || return 0
-  is_selected[$1]=yes
-  total=$((total + seconds[$1]))
-  added+=("$1")
-}
-
-# Lists the cases that were added since the last call.
-explain() { # REASON
-  ((${#added[@]} == 0)) || echo "$1: ${added[*]}" | fold -sw 120 >&2
-  added=()
+add() { # REASON NAME...
+  local name
+  for name in "${@:2}"; do
+    [[ -v is_selected[$name] ]] || echo "$name ${seconds[$name]} $1"
+    is_selected[$name]=yes
+  done
 }
 
 # Dealing the cases out by length gives the shares about the same duration.
-add_share() { # INDEX
+share() { # INDEX
   local name position=0
   for name in $(longest_first "${!seconds[@]}"); do
-    if [[ -v is_slow[$name] ]] || grep -qxF "$name" core-cases.txt; then continue; fi
-    ((position++ % SHARES != $1)) || add "$name"
+    if [[ -v is_slow[$name] ]] || is_core "$name"; then continue; fi
+    ((position++ % SHARES != $1)) || echo "$name"
   done
 }
 
@@ -83,44 +76,30 @@ cases_of() { # COMMIT
   done < <(entries subjects.txt) | sort -u | shuffled "$1"
 }
 
-# Orders lines by a commit's ID, so that the budget does not always leave out the same ones.
+# Orders lines by a commit's ID, so that a lack of time does not always leave out the same ones.
 shuffled() { sort -R --random-source=<(yes "$1"); } # COMMIT
 
 add_changed() { # COMMIT
   local commit names name
-  local -A is_omitted=()
   for commit in $(git rev-list --first-parent --max-count $COMMITS "$1"); do
     names=$(cases_of "$commit")
     for name in $names; do
-      [[ -v seconds[$name] && ! -v is_selected[$name] ]] || continue
-      if [[ -v is_slow[$name] ]] || ((total + seconds[$name] > BUDGET)); then
-        is_omitted[$name]=yes
-      else
-        add "$name"
-      fi
+      [[ ! -v seconds[$name] || -v is_slow[$name] ]] || add changed "$name"
     done
-    explain "changed by ${commit:0:8}"
   done
-
-  ((${#is_omitted[@]} == 0)) ||
-    echo "left out for lack of time: ${#is_omitted[@]} more cases of the changed subjects" \
-      "$(printf '%s\n' "${!is_omitted[@]}" | cut -d/ -f1 | sort -u | xargs)" | fold -sw 120 >&2
 }
 
+mapfile -t core < <(entries core-cases.txt)
 case ${CASES:-all} in
-  all) for name in "${!seconds[@]}"; do add "$name"; done ;;
-  core) for name in $(entries core-cases.txt); do add "$name"; done ;;
+  all) mapfile -t names < <(longest_first "${!seconds[@]}") && add all "${names[@]}" ;;
+  core) mapfile -t names < <(longest_first "${core[@]}") && add core "${names[@]}" ;;
   *)
     commit=$(git rev-parse --quiet --verify "$CASES^{commit}") ||
       usage "expected CASES=all, CASES=core or a commit, got '$CASES'"
-    share=$(($(git rev-list --count "$commit") % SHARES))
-
-    for name in $(entries core-cases.txt); do add "$name"; done
-    explain core
-    add_share $share
-    explain "share $((share + 1)) of $SHARES"
+    mapfile -t names < <(share $(($(git rev-list --count "$commit") % SHARES)))
+    for name in $(longest_first "${core[@]}" "${names[@]}"); do
+      if is_core "$name"; then add core "$name"; else add share "$name"; fi
+    done
     add_changed "$commit"
-    echo "selected ${#is_selected[@]} of ${#seconds[@]} cases; CASES=${commit:0:8} repeats that, and CASES=all selects all" >&2
     ;;
 esac
-longest_first "${!is_selected[@]}"
