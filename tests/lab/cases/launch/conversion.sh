@@ -149,7 +149,7 @@ row 'settings for the default bridge only' equal
 configure_docker '{}'
 run 1 earlier weave -p 8090:80
 on 1 sh -c 'echo "{" >/etc/docker/daemon.json'
-assert_contains "$(launch 1 --dry-run 2>&1)" 'container earlier will be refused at its next start'
+wait_for 10 has_warning 1 start-refused 'container earlier'
 d 1 rm -f earlier >/dev/null
 row 'an unreadable daemon.json' refused 'cannot tell at which address'
 on 1 sh -c 'echo "{}" >/etc/docker/daemon.json'

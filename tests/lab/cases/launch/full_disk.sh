@@ -48,5 +48,7 @@ runs_program 1 "$next" || fail 'the upgrade has not happened'
 assert_reachable_again 1 c1 "$there"
 
 on 1 rm $DISK/fill
+# A reset cannot remove a mount point.
+on 1 umount --lazy /var/lib/weave
 rm "$next"
 launch_down

@@ -114,7 +114,7 @@ assert_contains "$(on 1 timeout 60 "$WEAVE" setup)" 'is ready'
 mesh_ready 2
 
 scenario 'a host moves to a mesh with a password, but not by accident'
-assert_exit 1 'run `weave stop` before' launch 1 --password=correct-horse
+assert_stops 1 host-cut-off:password --password=correct-horse
 mesh_ready 2
 on 1 test ! -e /var/lib/weave/password
 weave 1 stop

@@ -49,7 +49,7 @@ wait_for 5 has_gaps ''
 d 1 network connect mislabelled db
 wait_for 5 has_gaps db
 assert_contains "$(weave 1 status)" 'partly on 1; gaps at db'
-assert_contains "$(weave 1 launch --dry-run 2>&1)" 'container db will be refused at its next start: cannot enforce'
+wait_for 10 has_warning 1 start-refused 'container db'
 d 1 network disconnect mislabelled db
 wait_for 5 has_gaps ''
 
