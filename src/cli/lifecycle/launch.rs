@@ -31,7 +31,7 @@ use weave_ipam::storage::Storage;
 use super::before::{Before, password_in_use};
 use super::components::Components;
 use super::docker_host::DockerHost;
-use super::harms::{Harm, Kind, Upgrade, disk, hosts};
+use super::harms::{Harm, Kind, Upgrade, disk, hosts, next_start};
 use super::install::{self, NAME};
 use super::joining::{Expectation, NotJoined};
 use super::password::{PasswordFile, PasswordMatch, check_not_empty, shut_out};
@@ -160,7 +160,10 @@ impl Launch {
         let mut outcome = if self.dry_run {
             launcher.preview(&plan, switches)?
         } else if is_refused {
-            CommandOutcome::unchanged()
+            let mut outcome = CommandOutcome::unchanged();
+            outcome.restart = Some(false);
+            outcome.password_differs = Some(plan.password_match != PasswordMatch::Same);
+            outcome
         } else {
             launcher.launch(&plan, switches).await?
         };
@@ -443,6 +446,10 @@ impl<'a> Launcher<'a> {
         let mut harms = Vec::new();
         if plan.is_upgrade || (!plan.is_installed && is_other_version) {
             harms = upgrade.harms().await;
+        }
+
+        if toggles::preview(&self.store, Component::Plugin, switches.drivers) == Some(false) {
+            harms.extend(next_start::without_drivers(self.engine).await?);
         }
 
         if self.before.has_joined {

@@ -151,7 +151,7 @@ impl Candidate {
             Some(Refusal::Unreachable(cause)) => Some(DialOutcome::Unreachable(cause.clone())),
             Some(Refusal::RemovedFromMeshThere) => Some(DialOutcome::Removed),
             Some(Refusal::WaitingHere) => Some(DialOutcome::Waiting),
-            Some(refusal) if refusal.is_about_pairing() => {
+            Some(refusal) if refusal.is_about_pairing() || *refusal == Refusal::OpenThere => {
                 Some(DialOutcome::Stranger(refusal.to_string()))
             }
             Some(refusal @ Refusal::PasswordReplacedHere) => {

@@ -522,7 +522,8 @@ impl Handshake {
         match (has_password_here, has_password_there) {
             (true, true) => self.send_confirm(exchanges, &hello.elements),
             (true, false) if !self.has_generated_key() => Err(Refusal::PasswordMissingThere),
-            (true, false) => Err(Refusal::OutsideSwarmHere),
+            (true, false) if hello.proof.is_some() => Err(Refusal::OutsideSwarmHere),
+            (true, false) => Err(Refusal::OpenThere),
             (false, true) => Ok(Phase::Refuse),
             (false, false) => {
                 let peer = PeerId::of_public_key(&self.remote_key);

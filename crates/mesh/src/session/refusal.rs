@@ -64,6 +64,12 @@ pub enum Refusal {
          on each with the address of the other"
     )]
     Stranger,
+    /// The remote host has presented neither a key nor a swarm certificate.
+    #[error(
+        "the remote host presented no credentials: upgrade it if it runs an earlier version, or \
+         else run `weave status` on it"
+    )]
+    OpenThere,
     /// Only this host is in a swarm, and no password is set.
     #[error(
         "the remote host presented no swarm certificate: join it to the swarm, run `weave status` \
@@ -143,6 +149,7 @@ impl Refusal {
             | Self::WaitingHere
             | Self::WaitingThere { .. }
             | Self::Stranger
+            | Self::OpenThere
             | Self::VersionMismatch { .. }
             | Self::OutsideSwarmThere
             | Self::OutsideSwarmHere
@@ -231,7 +238,7 @@ impl Refusal {
             Self::PasswordMissingThere => 3,
             Self::SelfConnection => 4,
             Self::OutsideSwarmThere => 5,
-            Self::OutsideSwarmHere => 6,
+            Self::OutsideSwarmHere | Self::OpenThere => 6,
             Self::SwarmUnproven(_) => 7,
             Self::SwarmProof(_) => 8,
             Self::RemovedThere => 9,

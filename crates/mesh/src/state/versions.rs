@@ -54,7 +54,7 @@ impl MeshState {
         let (nickname, version) = PeerInfo::decode_name_and_version(metadata)?;
         let message = format!(
             "{} runs version {}, whose records version {} cannot use, so names, ports and \
-             addresses are not shared with it",
+             addresses may not be shared with it",
             nickname.escape_debug(),
             version.escape_debug(),
             self.config.version

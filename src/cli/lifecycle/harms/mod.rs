@@ -3,7 +3,7 @@
 //! A launch with any [`Harm`] stops, unless `--force` accepts them. A check that cannot be completed
 //! counts as one too.
 //!
-//! Only what the launch itself would cause is a harm. The checks of containers therefore run only for
+//! Only what the launch itself would cause is a harm. Most checks of containers therefore run only for
 //! an upgrade, and never keep an operator from starting or reconfiguring the installed version.
 //!
 //! When a change makes this version treat running containers or other hosts differently, add a check
@@ -13,7 +13,7 @@ mod catalog;
 pub(super) mod disk;
 pub(super) mod hosts;
 mod names;
-mod next_start;
+pub(super) mod next_start;
 mod previous;
 
 use std::fmt;

@@ -136,9 +136,10 @@ fn describe(
         theirs.container.as_deref().unwrap_or("its namesake"),
         hosts.unique(theirs.peer),
     );
+    // The label does not apply to a name from `weave dns-add`.
     let remedy = format!(
         "before you upgrade, remove one of them or give it other names or, if they are replicas, \
-         recreate each with the label {REPLICAS}=true"
+         recreate each with the label {REPLICAS}=true and with an alias in place of any added name"
     );
     Some(Harm::new(Kind::NameLost, container, message, remedy))
 }

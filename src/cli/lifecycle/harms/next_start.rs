@@ -5,6 +5,7 @@ use weave_docker::data_root::DataRoot;
 use weave_docker::engine::{self, Engine, EngineError, dockerd, found};
 use weave_docker::mirror::Container;
 use weave_labels::service_labels::MislabelledTasks;
+use weave_plugin::default_network::LEGACY_DRIVERS;
 use weave_plugin::next_start::{Host, Refusal};
 
 use super::{Harm, Kind, Upgrade};
@@ -39,6 +40,25 @@ pub(super) async fn find(upgrade: &Upgrade<'_>) -> Result<Vec<Harm>, CommandErro
             if let Err(refusal) = host.check_service(&service) {
                 harms.push(harm("the tasks of service", &service.spec.name, refusal));
             }
+        }
+    }
+    Ok(harms)
+}
+
+/// Finds the running containers that need the drivers which `--plugin=false` disables.
+pub(in crate::cli) async fn without_drivers(engine: &Engine) -> Result<Vec<Harm>, EngineError> {
+    let mut networks = engine.all_networks().await?;
+    networks.retain(|network| LEGACY_DRIVERS.contains(&network.driver.as_str()));
+
+    let mut harms = Vec::new();
+    for container in engine.containers().await? {
+        let joined = &container.network_settings.networks;
+        if let Some(network) = networks.iter().find(|one| joined.contains_key(&one.name)) {
+            let refusal = Refusal {
+                cause: format!("the driver of network {} would be disabled", network.name),
+                remedy: "remove the container first, or launch with --plugin".to_owned(),
+            };
+            harms.push(harm("container", container.name(), refusal));
         }
     }
     Ok(harms)

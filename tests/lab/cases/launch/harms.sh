@@ -46,6 +46,9 @@ runs_program 1 "$WEAVE" || fail 'the upgrade has not happened'
 d 1 restart -t 0 guarded >/dev/null
 assert_eq "$(on 1 sh -c 'ls /var/lib/docker/plugins/*/rootfs | grep -c weave')" 1 "the plugin's executables"
 
+scenario 'disabling the drivers that containers use'
+assert_stops 1 'start-refused:bound start-refused:guarded start-refused:plain start-refused:published' --plugin=false
+
 scenario 'a port or a password that no other host has'
 mesh_ready 2
 assert_stops 1 'host-cut-off:password host-cut-off:port' --port 7000 --password=second-password
