@@ -121,20 +121,6 @@
           changed_when: false
           failed_when: false
 
-        - name: Refuse to take a running host out of its mesh
-          when: >-
-            'weave_running' in group_names
-            and (_weave_preview.stdout | default('{}', true) | from_json).password_differs | default(false)
-          ansible.builtin.fail:
-            msg: >-
-              Nothing was changed, because weave_password is not the password of {{ inventory_hostname }}. Correct it with
-              `weave password` on a member, or run `weave reset` on this host if it is to join anew.
-
-        - name: Stop if it has failed, or the launch would do harm
-          when: _weave_preview.rc != 0
-          ansible.builtin.fail:
-            msg: "{{ _weave_preview.stderr }}"
-
       always:
         - name: Delete the temporary copy
           when: _weave_new == _weave_staged
@@ -142,6 +128,21 @@
             path: "{{ _weave_staged }}"
             state: absent
           changed_when: false
+
+    # These are outside the block, in which a failure would not stop the other hosts.
+    - name: Refuse to take a running host out of its mesh
+      when: >-
+        'weave_running' in group_names
+        and (_weave_preview.stdout | default('{}', true) | from_json).password_differs | default(false)
+      ansible.builtin.fail:
+        msg: >-
+          Nothing was changed, because weave_password is not the password of {{ inventory_hostname }}. Correct it with
+          `weave password` on a member, or run `weave reset` on this host if it is to join anew.
+
+    - name: Stop if it has failed, or the launch would do harm
+      when: _weave_preview.rc != 0
+      ansible.builtin.fail:
+        msg: "{{ _weave_preview.stderr }}"
 
     # The plugin has its own copy, so this does not disturb it.
     - name: Install the command
