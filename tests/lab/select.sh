@@ -12,7 +12,7 @@ set -euo pipefail
 shopt -s inherit_errexit
 export LC_ALL=C
 
-SHARES=16
+SHARES=24
 # How many commits count as the last ones.
 COMMITS=10
 # The duration of a case that durations.txt lacks.
