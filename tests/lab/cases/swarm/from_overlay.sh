@@ -59,13 +59,13 @@ is_serving() {
 # withdrawing the name of a stopping task, also on an overlay, so that a call fails as the task exits.
 stale_names() { { lab log 1; lab log 2; } | awk '/addServiceBinding .* transient state ok:false/ {count++} END {print count + 0}'; }
 
-networks_on() { d "$1" ps --format '{{.Networks}}' | sort -u; } # N
+replaced_tasks() { d 1 stack ps -f desired-state=shutdown --format '{{.CurrentState}}' shop; }
 
 assert_moved_to() { # NETWORK
   local name number failures
   recovers 120 is_serving
-  # A replaced task may still be stopping.
-  for number in 1 2; do wait_for 20 prints "$1" networks_on $number; done
+  wait_for 20 omits Running replaced_tasks
+  for number in 1 2; do assert_eq "$(d $number ps --format '{{.Networks}}' | sort -u)" "$1" "the networks on host $number"; done
 
   for name in proxy web api; do
     echo "figure: to $1: $(awk '!/^ok/ {failed++} END {print failed + 0, "of", NR}' "$calls/$name") calls of $name failed"
