@@ -10,8 +10,7 @@ use weave_docker::engine::{Engine, EngineError};
 
 use super::client::Client;
 use super::lifecycle::docker_host::DockerHost;
-use super::lifecycle::install;
-use super::lifecycle::install::has_our_driver;
+use super::lifecycle::install::{self, has_our_driver};
 use super::process::offered_command;
 use crate::status::render::Section;
 

@@ -163,9 +163,10 @@ together=() alone=()
 while read -r line; do
   if grep -q '^# Alone:' "$HERE/cases/${line%% *}.sh"; then
     [[ ${STAGE:-} == 1 ]] || alone+=("$line")
+  elif [[ $line == *' changed' ]]; then
+    [[ ${STAGE:-} == 1 ]] || together+=("$line")
   else
-    [[ $line == *' changed' ]] && stage=2 || stage=1
-    [[ ${STAGE:-$stage} != "$stage" ]] || together+=("$line")
+    [[ ${STAGE:-} == 2 ]] || together+=("$line")
   fi
 done <<<"$selected"
 count=$((${#together[@]} + ${#alone[@]}))

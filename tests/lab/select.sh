@@ -7,7 +7,7 @@
 #              up to it have changed
 #
 # A commit's selection depends only on the repository, so that anybody can repeat it. Any SHARES
-# consecutive commits together select every case but those in slow-cases.txt.
+# consecutive commits with the same cases and durations together select all but those in slow-cases.txt.
 set -euo pipefail
 shopt -s inherit_errexit
 export LC_ALL=C

@@ -510,7 +510,8 @@ mod tests {
         for capture in weave_common::golden::captures("f0543944") {
             for dir in ["var/lib/weave/ipam", "other-host"] {
                 let bytes = fs::read(capture.join(dir).join(FILE_NAME)).unwrap();
-                let (mut rest, mut again) = (&bytes[..], Vec::new());
+                let mut rest = &bytes[..];
+                let mut again = Vec::new();
                 while let Some((body, after)) = split_entry(rest) {
                     let entry = decode(body).unwrap();
                     encode(&entry, &mut again);

@@ -28,7 +28,7 @@ pub struct Host<'a> {
     /// The tasks whose service has one of our labels.
     pub tasks: &'a MislabelledTasks,
     /// Docker's settings for bridges, or why they are unreadable.
-    pub defaults: &'a Result<BridgeDefaults, String>,
+    pub defaults: Result<&'a BridgeDefaults, &'a str>,
 }
 
 /// The reason why a container cannot start again.
@@ -78,7 +78,8 @@ impl Host<'_> {
     /// # Errors
     /// Fails if the driver would refuse to connect them.
     pub fn check_service(&self, service: &Service) -> Result<(), Refusal> {
-        let (spec, template) = (&service.spec, &service.spec.task_template);
+        let spec = &service.spec;
+        let template = &spec.task_template;
         let mut networks = spec.networks.iter().chain(&template.networks);
         if !networks.any(|one| self.own_networks.contains(one.target.as_str())) {
             return Ok(());
@@ -129,7 +130,9 @@ impl Host<'_> {
         let defaults = match self.defaults {
             Ok(defaults) => defaults,
             Err(cause) if ports.iter().any(|one| one.host_address.is_none()) => {
-                return Err(Refusal::of_ports(OpenPorts::UnknownDefault(cause.clone())));
+                return Err(Refusal::of_ports(OpenPorts::UnknownDefault(
+                    cause.to_owned(),
+                )));
             }
             Err(_) => &unknown,
         };
@@ -210,7 +213,7 @@ mod tests {
     }
 
     fn judge(
-        defaults: &Result<BridgeDefaults, String>,
+        defaults: Result<&BridgeDefaults, &str>,
         check: impl Fn(&Host<'_>) -> Result<(), Refusal>,
     ) -> bool {
         let networks = networks();
@@ -254,35 +257,41 @@ mod tests {
         ] {
             let container = container(networks, &labels, &json!({}));
             let check = |host: &Host<'_>| host.check(&container, &container.labels.assume_own());
-            let verdict = judge(&Ok(BridgeDefaults::default()), check);
+            let verdict = judge(Ok(&BridgeDefaults::default()), check);
             assert_eq!(verdict, starts, "{networks} {labels}");
         }
     }
 
     #[test]
     fn ports_are_judged_with_dockers_defaults() {
-        let (plain, unreadable) = (Ok(BridgeDefaults::default()), Err(String::new()));
-        let bound = Ok(BridgeDefaults {
+        let plain = BridgeDefaults::default();
+        let unreadable = Err("");
+        let bound = BridgeDefaults {
             options: [(HOST_BINDING.to_owned(), "127.0.0.1".to_owned())].into(),
             lacks_proxy: false,
-        });
+        };
         let at = |ip| json!({"PortBindings": {"80/tcp": [{"HostIp": ip, "HostPort": "80"}]}});
 
         for (networks, defaults, ports, starts) in [
-            ("our-web", &plain, at(""), true),
-            ("our-web", &bound, json!({"PortBindings": null}), true),
-            ("our-web", &bound, at(""), false),
-            ("our-web", &bound, json!({"PublishAllPorts": true}), false),
-            ("our-web", &bound, at("0.0.0.0"), true),
-            ("our-web bridge", &bound, at(""), true),
-            ("our-swarm", &bound, at(""), true),
-            ("our-internal", &bound, at(""), true),
-            ("our-web", &unreadable, at(""), false),
-            ("our-web", &unreadable, at("0.0.0.0"), true),
-            ("our-dual", &plain, at(""), false),
-            ("our-dual", &plain, at("0.0.0.0"), true),
-            ("our-dual bridge", &plain, at(""), false),
-            ("our-dual bridge6", &plain, at(""), true),
+            ("our-web", Ok(&plain), at(""), true),
+            ("our-web", Ok(&bound), json!({"PortBindings": null}), true),
+            ("our-web", Ok(&bound), at(""), false),
+            (
+                "our-web",
+                Ok(&bound),
+                json!({"PublishAllPorts": true}),
+                false,
+            ),
+            ("our-web", Ok(&bound), at("0.0.0.0"), true),
+            ("our-web bridge", Ok(&bound), at(""), true),
+            ("our-swarm", Ok(&bound), at(""), true),
+            ("our-internal", Ok(&bound), at(""), true),
+            ("our-web", unreadable, at(""), false),
+            ("our-web", unreadable, at("0.0.0.0"), true),
+            ("our-dual", Ok(&plain), at(""), false),
+            ("our-dual", Ok(&plain), at("0.0.0.0"), true),
+            ("our-dual bridge", Ok(&plain), at(""), false),
+            ("our-dual bridge6", Ok(&plain), at(""), true),
         ] {
             let container = container(networks, &json!({}), &ports);
             let verdict = judge(defaults, |host| host.check(&container, &container.labels));
@@ -302,7 +311,7 @@ mod tests {
                 json!({"ContainerSpec": {"Labels": of_tasks}, "Networks": [{"Target": network}]});
             let service = json!({"Spec": {"Labels": {ALLOW: "api"}, "TaskTemplate": template}});
             let service = serde_json::from_value(service).unwrap();
-            let verdict = judge(&Err(String::new()), |host| host.check_service(&service));
+            let verdict = judge(Err(""), |host| host.check_service(&service));
             assert_eq!(verdict, starts, "{network} {of_tasks}");
         }
     }

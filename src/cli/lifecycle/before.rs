@@ -40,16 +40,16 @@ impl Before {
             return Self::default();
         };
 
-        let (mut members, mut outsiders) = (BTreeSet::new(), BTreeSet::new());
+        let mut members = BTreeSet::new();
+        let mut outsiders = BTreeSet::new();
         if let Some(mesh) = &report.mesh {
             outsiders.extend(mesh.dial_outcomes.keys());
             for peer in &mesh.peers {
-                let group = if peer.reachable {
-                    &mut members
+                if peer.reachable {
+                    members.extend(&peer.addresses);
                 } else {
-                    &mut outsiders
-                };
-                group.extend(&peer.addresses);
+                    outsiders.extend(&peer.addresses);
+                }
             }
         }
 

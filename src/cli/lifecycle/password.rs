@@ -114,7 +114,9 @@ impl PasswordFile {
         let Err(reason) = check_new_password(&text) else {
             return Ok(());
         };
-        if is_used_at(settings, listed_addresses(settings, paths).await).await {
+        if let Some(Ok(keys)) = settings.password.as_ref().map(PasswordKeys::derive)
+            && is_used_at(&keys, listed_addresses(settings, paths).await).await
+        {
             return Ok(());
         }
 
@@ -141,7 +143,7 @@ impl PasswordFile {
         let mut addresses = listed_addresses(settings, paths).await;
         addresses.retain(|address| !before.members.contains(address));
         addresses.extend(before.outsiders.iter().take(MAX_PROBED_OUTSIDERS));
-        if is_used_at(settings, addresses).await {
+        if is_used_at(&keys, addresses).await {
             return None;
         }
         Some(hosts::password(
@@ -181,11 +183,8 @@ async fn listed_addresses(settings: &Settings, paths: &Paths) -> BTreeSet<Socket
     join_all(lookups).await.into_iter().flatten().collect()
 }
 
-/// Returns whether a host at one of the `addresses` has the password of `settings`.
-async fn is_used_at(settings: &Settings, addresses: BTreeSet<SocketAddr>) -> bool {
-    let Some(Ok(keys)) = settings.password.as_ref().map(PasswordKeys::derive) else {
-        return false;
-    };
+/// Returns whether a host at one of the `addresses` has the password with these `keys`.
+async fn is_used_at(keys: &PasswordKeys, addresses: BTreeSet<SocketAddr>) -> bool {
     let probes = addresses
         .into_iter()
         .map(|address| probe::has_password(address, keys.clone()));

@@ -6,7 +6,7 @@
 //! not read.
 //!
 //! An undo stops the plugin only if the launch may have started a daemon, and removes it only if the
-//! launch has created it. The daemon from before the launch is never touched.
+//! launch has created it.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};

@@ -7,14 +7,14 @@ use super::snapshot::Snapshot;
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let defaults = match &snapshot.unreadable_defaults {
-        Some(cause) => Err(cause.clone()),
-        None => Ok(snapshot.bridge_defaults.clone()),
+        Some(cause) => Err(cause.as_str()),
+        None => Ok(&snapshot.bridge_defaults),
     };
     let host = Host {
         networks: &snapshot.networks,
         own_networks: snapshot.own_networks().map(|one| one.id.as_str()).collect(),
         tasks: &snapshot.mislabelled_tasks,
-        defaults: &defaults,
+        defaults,
     };
 
     let mut outages = Vec::new();

@@ -79,7 +79,8 @@ mod tests {
         let at = |seconds, rivals: &[u64]| {
             of_new_endpoint(rivals.iter().copied(), Duration::from_secs(seconds))
         };
-        let (untimed, older) = (migrate(1), at(1_800_000_000, &[]));
+        let untimed = migrate(1);
+        let older = at(1_800_000_000, &[]);
         let newer = at(1_800_000_001, &[]);
         assert!(untimed > older && older > newer);
         assert_eq!(migrate(older), older);

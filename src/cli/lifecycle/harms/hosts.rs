@@ -38,7 +38,8 @@ pub(super) fn unknown(upgrade: &Upgrade<'_>, cause: &str) -> Option<Harm> {
         return None;
     }
 
-    let (name, hosts) = (install::name(upgrade.plugin), short_list(peers));
+    let name = install::name(upgrade.plugin);
+    let hosts = short_list(peers);
     let remedy = match upgrade.plugin {
         Some(plugin) if plugin.enabled => "try again once `weave status` works".to_owned(),
         Some(_) => format!("run `docker plugin enable {name}`, and try again"),
@@ -53,11 +54,15 @@ pub(super) fn unknown(upgrade: &Upgrade<'_>, cause: &str) -> Option<Harm> {
 
 /// Checks the `port` of a connected host, given those that it and its peers use now.
 pub(in crate::cli) fn port(port: u16, in_use: &BTreeSet<u16>) -> Option<Harm> {
+    if in_use.contains(&port) {
+        return None;
+    }
+
     let message = format!(
         "no connected host uses the port {port}, so this host's containers would be cut off"
     );
     let remedy = "to change it on all hosts, run `weave stop` before `weave launch` on each";
-    (!in_use.contains(&port)).then(|| Harm::new(Kind::HostCutOff, "port", message, remedy))
+    Some(Harm::new(Kind::HostCutOff, "port", message, remedy))
 }
 
 /// Returns the harm of a password that no other host has. `edited` is the user's own file with it.

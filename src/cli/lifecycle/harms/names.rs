@@ -34,7 +34,8 @@ pub(super) async fn find(
     let Some(dns) = &previous.dns else {
         return Ok(Vec::new());
     };
-    let (engine, paths, hosts) = (upgrade.engine, upgrade.paths, previous.nicknames());
+    let Upgrade { engine, paths, .. } = *upgrade;
+    let hosts = previous.nicknames();
     let claims = weave_dns::stored_claims(upgrade.store);
     let is_settled = |id: &str, shared: &Shared<'_>| {
         claims.contains(&(short_id(id).to_owned(), shared.theirs.name.clone()))

@@ -16,17 +16,18 @@ use crate::cli::lifecycle::install::{self, has_our_driver};
 const CONCURRENCY: usize = 8;
 
 pub(super) async fn find(upgrade: &Upgrade<'_>) -> Result<Vec<Harm>, CommandError> {
-    let (engine, paths) = (upgrade.engine, upgrade.paths);
+    let Upgrade { engine, paths, .. } = *upgrade;
     let networks = engine.all_networks().await?;
     let own = networks
         .iter()
         .filter(|one| has_our_driver(one, Some(install::name(upgrade.plugin))));
     let data_root = DataRoot::in_use(paths).unwrap_or_default();
+    let defaults = dockerd::bridge_defaults(paths).map_err(|error| error.to_string());
     let host = Host {
         networks: &networks,
         own_networks: own.map(|one| one.id.as_str()).collect(),
         tasks: &MislabelledTasks::read(&data_root.resolve(paths))?,
-        defaults: &dockerd::bridge_defaults(paths).map_err(|error| error.to_string()),
+        defaults: defaults.as_ref().map_err(String::as_str),
     };
 
     // A container may be removed between the list and its inspection.
