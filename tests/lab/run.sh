@@ -4,9 +4,9 @@
 # mostly wait, so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
 # CASES narrows the cases down, as select.sh describes. Those with a line `# Alone:` run by themselves.
 #
-# The gate runs a commit's cases in two stages. STAGE=1 is the core cases and the share, beside the build
-# of the Rust tests. STAGE=2 is the rest, of which a changed subject's case starts only if it is expected
-# to end before the Unix time DEADLINE.
+# The gate runs a commit's cases in two stages. STAGE=1 runs beside the build of the Rust tests. STAGE=2 has
+# the cases that run alone, and the further ones, which start only if they are expected to end before the
+# Unix time DEADLINE.
 set -uo pipefail
 
 HERE=$(cd "$(dirname "$0")" && pwd)
@@ -37,7 +37,7 @@ matching() { # [PATTERN...]
 # Prints why each of the selected cases is selected, and how to repeat that.
 explain() { # LINES
   local reason
-  for reason in core share changed; do
+  for reason in core share changed further; do
     awk -v reason=$reason '$3 == reason {print $1}' <<<"$1" | xargs -r echo "$reason:" | fold -sw 120
   done
   echo "selected $(wc -l <<<"$1") cases; CASES=$(git -C "$HERE" rev-parse --short=8 "$CASES") repeats that, and CASES=all selects all"
@@ -106,7 +106,7 @@ next_case() {
     local name duration reason
     while read -r name duration reason <"$logs/queue"; do
       sed -i 1d "$logs/queue"
-      if [[ $reason != changed || -z ${DEADLINE:-} ]] || ((EPOCHSECONDS + duration <= DEADLINE)); then
+      if [[ $reason != further || -z ${DEADLINE:-} ]] || ((EPOCHSECONDS + duration <= DEADLINE)); then
         echo "$name"
         exit
       fi
@@ -163,7 +163,7 @@ together=() alone=()
 while read -r line; do
   if grep -q '^# Alone:' "$HERE/cases/${line%% *}.sh"; then
     [[ ${STAGE:-} == 1 ]] || alone+=("$line")
-  elif [[ $line == *' changed' ]]; then
+  elif [[ $line == *' further' ]]; then
     [[ ${STAGE:-} == 1 ]] || together+=("$line")
   else
     [[ ${STAGE:-} == 2 ]] || together+=("$line")
@@ -191,7 +191,7 @@ run_lanes "$lanes" "${together[@]}"
 if [[ -s $logs/left-out ]]; then
   count=$((count - $(wc -l <"$logs/left-out")))
   sort "$logs/left-out" | xargs echo 'left out:' | fold -sw 120
-  echo "no time was left for $(wc -l <"$logs/left-out") cases of the changed subjects"
+  echo "no time was left for $(wc -l <"$logs/left-out") cases, the further ones of the changed subjects"
 fi
 
 grep '^not ok' "$logs/verdicts" | cut -c -300

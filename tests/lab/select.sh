@@ -3,8 +3,8 @@
 #
 #   all        every case
 #   core       those in core-cases.txt
-#   a commit   the core cases, that commit's share of all others, and then the cases for what the commits
-#              up to it have changed
+#   a commit   the core cases, that commit's share of all others, and the cases for what the commits up to
+#              it have changed. All but the first few of those have the reason `further`, and come last.
 #
 # A commit's selection depends only on the repository, so that anybody can repeat it. Any SHARES
 # consecutive commits with the same cases and durations together select all but those in slow-cases.txt.
@@ -12,9 +12,11 @@ set -euo pipefail
 shopt -s inherit_errexit
 export LC_ALL=C
 
-SHARES=24
+SHARES=48
 # How many commits count as the last ones.
 COMMITS=10
+# How many cases of the changed subjects run whatever the time.
+CHANGED=5
 # The duration of a case that durations.txt lacks.
 DEFAULT_SECONDS=60
 
@@ -22,7 +24,7 @@ cd "$(dirname "$0")"
 entries() { grep -vE '^(#|$)' "$1"; } # FILE
 usage() { echo "$*" >&2; exit 2; }
 
-declare -A seconds is_slow is_selected
+declare -A seconds is_slow reason
 for file in cases/*/*.sh; do
   name=${file#cases/}
   seconds[${name%.sh}]=$DEFAULT_SECONDS
@@ -48,10 +50,7 @@ longest_first() { # NAME...
 
 add() { # REASON NAME...
   local name
-  for name in "${@:2}"; do
-    [[ -v is_selected[$name] ]] || echo "$name ${seconds[$name]} $1"
-    is_selected[$name]=yes
-  done
+  for name in "${@:2}"; do echo "$name ${seconds[$name]} $1"; done
 }
 
 # Dealing the cases out by length gives the shares about the same duration.
@@ -79,14 +78,15 @@ cases_of() { # COMMIT
 # Orders lines by a commit's ID, so that a lack of time does not always leave out the same ones.
 shuffled() { sort -R --random-source=<(yes "$1"); } # COMMIT
 
-add_changed() { # COMMIT
+# Prints the cases for the last commits, newest first, without those that are selected anyway.
+changed() { # COMMIT
   local commit names name
   for commit in $(git rev-list --first-parent --max-count $COMMITS "$1"); do
     names=$(cases_of "$commit")
     for name in $names; do
-      [[ ! -v seconds[$name] || -v is_slow[$name] ]] || add changed "$name"
+      [[ ! -v seconds[$name] || -v is_slow[$name] || -v reason[$name] ]] || echo "$name"
     done
-  done
+  done | awk '!seen[$0]++'
 }
 
 mapfile -t core < <(entries core-cases.txt)
@@ -96,10 +96,13 @@ case ${CASES:-all} in
   *)
     commit=$(git rev-parse --quiet --verify "$CASES^{commit}") ||
       usage "expected CASES=all, CASES=core or a commit, got '$CASES'"
-    mapfile -t names < <(share $(($(git rev-list --count "$commit") % SHARES)))
-    for name in $(longest_first "${core[@]}" "${names[@]}"); do
-      if is_core "$name"; then add core "$name"; else add share "$name"; fi
-    done
-    add_changed "$commit"
+    for name in "${core[@]}"; do reason[$name]=core; done
+    for name in $(share $(($(git rev-list --count "$commit") % SHARES))); do reason[$name]=share; done
+    list=$(changed "$commit")
+    mapfile -t names < <(printf %s "$list")
+    for name in "${names[@]:0:CHANGED}"; do reason[$name]=changed; done
+
+    for name in $(longest_first "${!reason[@]}"); do add "${reason[$name]}" "$name"; done
+    add further "${names[@]:CHANGED}"
     ;;
 esac
