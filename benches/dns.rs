@@ -234,7 +234,11 @@ fn container(number: u32) -> (String, Option<LocalContainer>) {
 
 fn known(peer: &Peer, name: &str) -> bool {
     let name = name.parse().expect("a name");
-    let addresses: BTreeSet<IpAddr> = peer.dns.lookup(&name, |_, _| true).into_iter().collect();
+    let addresses: BTreeSet<IpAddr> = peer
+        .dns
+        .lookup(weave_dns::Lookup::Name(&name), |_, _| true)
+        .into_iter()
+        .collect();
     !addresses.is_empty()
 }
 

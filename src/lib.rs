@@ -14,6 +14,7 @@ mod daemon;
 mod guides;
 mod locals;
 mod reconcile;
+mod stages;
 mod status;
 mod subsystems;
 

@@ -14,11 +14,13 @@ use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use weave_attach::{AttachedEndpoints, Attachments};
 use weave_common::labels::ContainerLabels;
-use weave_common::swarm::TaskState;
+use weave_common::stage::Stage;
 use weave_common::types::EndpointId;
 use weave_docker::mirror::{Container, Containers, Mirror};
 use weave_labels::workloads::Workloads;
 use weave_network::{EndpointPort, EndpointPorts, Networks};
+
+use crate::stages::Stages;
 
 /// Delay before an image is inspected again. No event announces that Docker is responding again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -36,8 +38,7 @@ pub(crate) type ById = BTreeMap<String, Arc<Local>>;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Local {
     pub container: Arc<Container>,
-    /// Its state, which is `Stopping` from its withdrawal by swarm or its stop signal on.
-    pub state: TaskState,
+    pub stage: Stage,
     /// Its labels, as resolved against its image. `None` while Docker does not describe that.
     pub labels: Option<ContainerLabels>,
     /// Its endpoints on our networks, whether Docker or `weave attach` has created them.
@@ -61,6 +62,7 @@ pub(crate) async fn join(
     networks: Networks,
     attachments: Attachments,
     workloads: Workloads,
+    mut stages: Stages,
     output: watch::Sender<Locals>,
 ) {
     let mut containers = docker.containers;
@@ -78,7 +80,9 @@ pub(crate) async fn join(
         labels.update(&running, Instant::now());
 
         let previous = output.borrow().clone();
-        let current = derive(&previous, &running, &labels, &attached_now, &ports.borrow());
+        stages.refresh();
+        let facts = (&running, &stages, &labels);
+        let current = derive(&previous, facts, &attached_now, &ports.borrow());
         if current != previous {
             output.send_replace(current);
         }
@@ -87,6 +91,7 @@ pub(crate) async fn join(
         tokio::select! {
             Ok(()) = containers.changed() => {}
             Ok(()) = attached.changed() => {}
+            Some(()) = stages.changed() => {}
             Some(()) = labels.finish_lookups() => {}
             () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
             else => return,
@@ -175,8 +180,7 @@ async fn look_up(
 
 fn derive(
     previous: &Locals,
-    running: &Containers,
-    labels: &Labels,
+    (running, stages, labels): (&Containers, &Stages, &Labels),
     attached: &AttachedEndpoints,
     ports: &EndpointPorts,
 ) -> Locals {
@@ -196,11 +200,11 @@ fn derive(
             .filter_map(|id| ports.get_key_value(id));
         let endpoints = BTreeMap::from_iter(found);
 
-        let state = running.state(container);
+        let stage = stages.of(running, container);
         let labels = labels.by_container.get(id);
         let is_current = |old: &&Arc<Local>| {
             Arc::ptr_eq(&old.container, container)
-                && old.state == state
+                && old.stage == stage
                 && old.labels.as_ref().map(ContainerLabels::is_image_known)
                     == labels.map(ContainerLabels::is_image_known)
                 && old.endpoints.keys().eq(endpoints.keys().copied())
@@ -210,7 +214,7 @@ fn derive(
             let endpoints = endpoints.iter();
             Arc::new(Local {
                 container: Arc::clone(container),
-                state,
+                stage,
                 labels: labels.cloned(),
                 endpoints: endpoints
                     .map(|(id, port)| ((*id).clone(), (*port).clone()))

@@ -1,6 +1,5 @@
 //! The handles to all subsystems, for the modules that work with all of them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -9,6 +8,7 @@ use weave_attach::Attachments;
 use weave_catalog::Catalog;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
+use weave_common::types::PeerId;
 use weave_common::warnings::Warnings;
 use weave_config::{LegacySocket, LoadedSettings, Settings};
 use weave_datapath::HostDatapath;
@@ -32,6 +32,7 @@ use weave_services::Services;
 use weave_transport::path_mtu::PathMtus;
 
 use crate::locals::Locals;
+use crate::stages::Stages;
 
 /// The settings, Docker's state and the subsystems of a running daemon.
 #[derive(Debug)]
@@ -80,11 +81,14 @@ pub(crate) struct Subsystems {
 }
 
 impl Subsystems {
-    /// See [`Dns::replaced`]. Without weaveDNS, no container loses a name.
-    pub(crate) fn replaced_containers(&self) -> watch::Receiver<BTreeSet<String>> {
-        match &self.dns {
-            Some(dns) => dns.replaced(),
-            None => watch::Sender::default().subscribe(),
+    pub(crate) fn stages(&self) -> Stages {
+        Stages::new(self.dns.as_ref())
+    }
+
+    /// Frees the names of the hosts that an operator has removed.
+    pub(crate) fn free_names_of(&self, hosts: impl IntoIterator<Item = PeerId>) {
+        if let Some(dns) = &self.dns {
+            hosts.into_iter().for_each(|host| dns.free_host(host));
         }
     }
 }

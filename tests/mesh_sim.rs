@@ -32,6 +32,8 @@ mod addresses;
 mod catalog;
 #[path = "support/effort.rs"]
 mod effort;
+#[path = "mesh_sim/owners.rs"]
+mod owners;
 #[path = "mesh_sim/pairing.rs"]
 mod pairing;
 #[path = "mesh_sim/presence.rs"]
@@ -87,6 +89,8 @@ struct Node {
     delivered: Vec<(PeerId, Kind, Records, Presence)>,
     /// A subscriber that receives the node's events, if a test has set one.
     catalog: Option<weave_catalog::Table>,
+    /// The events that a test has not taken yet, if it has asked for them.
+    events: Option<Vec<MeshEvent>>,
     pipes: BTreeMap<ConnId, (usize, usize)>,
     received: usize,
     /// The number of messages received from each other node.
@@ -251,6 +255,7 @@ impl Sim {
             truth: BTreeMap::new(),
             delivered: Vec::new(),
             catalog: None,
+            events: None,
             pipes: BTreeMap::new(),
             received: 0,
             received_from: BTreeMap::new(),
@@ -635,6 +640,9 @@ impl Sim {
         let node = &mut self.nodes[index];
         if let Some(catalog) = &mut node.catalog {
             catalog.handle_mesh_event(event.clone(), self.now);
+        }
+        if let Some(events) = &mut node.events {
+            events.push(event.clone());
         }
 
         match event {

@@ -77,16 +77,19 @@ pub(crate) enum Command {
     /// Attaches or detaches a container or this host.
     #[command(flatten)]
     Attachments(AttachCommand),
-    /// Add a weaveDNS entry for a container or for IP addresses
+    /// Give a name to a service, a container or IP addresses, or move a service with data
+    ///
+    /// For a copy that stands by, this moves all of its names and published ports to it. Write a
+    /// service as PROJECT/SERVICE, and append @HOST to choose among several hosts.
     DnsAdd(DnsEntryArgs),
-    /// Remove a weaveDNS entry that was added with `dns-add`
+    /// Remove a name that was added with `dns-add`, or free the names of a stopped service with data
     DnsRemove(DnsEntryArgs),
     /// Look up a name in weaveDNS
     ///
     /// Prints its IPv4 addresses or, if it has none, its IPv6 addresses. With --json, prints both.
     DnsLookup {
-        /// Name to look up, with or without the domain
-        name: DnsName,
+        /// Name with or without the domain, or PROJECT/SERVICE, which may be followed by @HOST
+        name: String,
     },
     /// Starts the weaveDNS server, if it runs on demand. The response is empty.
     #[command(skip)]
@@ -233,8 +236,8 @@ pub(crate) enum AddressCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Args, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct DnsEntryArgs {
-    /// IP addresses and a container name or ID (default: all of the container's addresses)
-    #[arg(required = true, value_name = "ADDRESS|CONTAINER")]
+    /// A service or a container on any host, or IP addresses with an optional local container
+    #[arg(required = true, value_name = "SERVICE|CONTAINER|ADDRESS")]
     pub(crate) what: Vec<String>,
     /// DNS name, with or without the domain (default: the container's name)
     #[arg(short = 'h', long, value_name = "NAME")]

@@ -13,17 +13,17 @@ use weave_attach::{AttachCommand, AttachError};
 use weave_common::peer_address::PeerAddress;
 use weave_common::store::StoreError;
 use weave_common::task::run_blocking;
-use weave_common::types::{DnsName, PeerId, Secret};
+use weave_common::types::{PeerId, Secret};
 use weave_config::PasswordState;
-use weave_dns::{Dns, DnsError, NameRequest};
+use weave_dns::Dns;
 use weave_ipam::IpamError;
 use weave_mesh::password::PasswordKey;
 use weave_mesh::{Candidate, RotateError};
 
 use super::command::{
-    AddressCommand, Command, Component, Control, ControlError, DnsEntryArgs, PasswordCommand,
-    PolicyCommand,
+    AddressCommand, Command, Component, Control, ControlError, PasswordCommand, PolicyCommand,
 };
+use super::names::{self, dns_error};
 use super::reload::Reloader;
 use super::reset::Departure;
 use super::targets::Targets;
@@ -69,6 +69,7 @@ impl Control for Executor {
                     .await
                     .map_err(ipam_error)?;
                 self.daemon.mesh.forget(peer);
+                self.daemon.free_names_of([peer]);
                 Ok(Vec::new())
             }
             Command::Prime => {
@@ -80,14 +81,8 @@ impl Control for Executor {
                 Ok(Vec::new())
             }
             Command::Attachments(command) => self.attach(command).await,
-            Command::DnsAdd(args) => {
-                self.dns()?.add(request(args)?).map_err(dns_error)?;
-                Ok(Vec::new())
-            }
-            Command::DnsRemove(args) => {
-                self.dns()?.remove(request(args)?).map_err(dns_error)?;
-                Ok(Vec::new())
-            }
+            Command::DnsAdd(args) => names::add(&self.daemon, self.dns()?, args),
+            Command::DnsRemove(args) => names::remove(&self.daemon, self.dns()?, args),
             Command::DnsLookup { name } => self.look_up(&name).await.map(to_strings),
             Command::DnsServe => {
                 if let Some(dns) = &self.daemon.dns {
@@ -128,24 +123,6 @@ fn ipam_error(error: IpamError) -> ControlError {
     }
 }
 
-/// Splits the arguments of `dns-add` or `dns-remove` into IP addresses and a container.
-fn request(args: DnsEntryArgs) -> Result<NameRequest, ControlError> {
-    let mut request = NameRequest {
-        name: args.name,
-        ..NameRequest::default()
-    };
-
-    for arg in args.what {
-        if let Ok(address) = arg.parse::<IpAddr>() {
-            request.addresses.insert(address);
-        } else if let Some(first) = request.container.replace(arg.clone()) {
-            let reason = format!("expected one container, got {first} and {arg}");
-            return Err(ControlError::Refused(reason));
-        }
-    }
-    Ok(request)
-}
-
 fn attach_error(error: AttachError) -> ControlError {
     match error {
         AttachError::Store(reason) => ControlError::Store(reason),
@@ -156,13 +133,6 @@ fn attach_error(error: AttachError) -> ControlError {
 
 fn rotate_error(error: RotateError) -> ControlError {
     ControlError::Refused(error.to_string())
-}
-
-fn dns_error(error: DnsError) -> ControlError {
-    match error {
-        DnsError::Store(error) => ControlError::Store(error.to_string()),
-        error => ControlError::Refused(error.to_string()),
-    }
 }
 
 impl Executor {
@@ -302,9 +272,10 @@ impl Executor {
             PasswordCommand::Evict(peers) => {
                 let ipam = &self.daemon.ipam;
                 ipam.remove_peers(&peers).await.map_err(ipam_error)?;
-                for peer in peers {
-                    self.daemon.mesh.remove_without_password(peer);
+                for peer in &peers {
+                    self.daemon.mesh.remove_without_password(*peer);
                 }
+                self.daemon.free_names_of(peers);
                 Ok(Vec::new())
             }
             PasswordCommand::Reclaim(peers) => {
@@ -373,6 +344,7 @@ impl Executor {
             .mesh
             .rotate(key, keep, remove)
             .map_err(rotate_error)?;
+        self.daemon.free_names_of(remove.iter().copied());
         if timeout(STORE_TIMEOUT, self.daemon.mesh.stored())
             .await
             .is_err()
@@ -419,8 +391,8 @@ impl Executor {
     ///
     /// weaveDNS lacks a service whose tasks are not healthy yet, or run only on hosts that register
     /// no names for them. The host then gets the addresses of the tasks.
-    async fn look_up(&self, name: &DnsName) -> Result<Vec<IpAddr>, ControlError> {
-        let mut addresses = super::lookup::resolve(&self.daemon, self.dns()?, name);
+    async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ControlError> {
+        let mut addresses = super::lookup::resolve(&self.daemon, self.dns()?, name)?;
 
         let mut exposed = BTreeSet::new();
         for attached in self.daemon.attachments.endpoints().borrow().values() {
@@ -432,7 +404,7 @@ impl Executor {
             return Ok(addresses);
         }
 
-        let tasks = self.daemon.policy.locate(name.as_str()).await;
+        let tasks = self.daemon.policy.locate(name).await;
         for endpoint in self.status.report(&[Section::Endpoints]).await.endpoints {
             if exposed.contains(&endpoint.segment) && tasks.contains_key(endpoint.endpoint.short())
             {
@@ -475,22 +447,5 @@ impl Executor {
         };
 
         run_blocking(write).map_err(|error| ControlError::Store(error.to_string()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn arguments_are_split_into_addresses_and_container() {
-        let args = |what: &[&str]| DnsEntryArgs {
-            what: what.iter().map(|arg| (*arg).to_owned()).collect(),
-            name: None,
-        };
-        let parsed = request(args(&["10.1.0.1", "shop", "fd00::1"])).unwrap();
-        assert_eq!(parsed.container.as_deref(), Some("shop"));
-        assert_eq!(parsed.addresses.len(), 2);
-        assert!(request(args(&["shop", "store"])).is_err());
     }
 }

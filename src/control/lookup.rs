@@ -7,31 +7,54 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_common::types::{DnsName, SegmentId};
-use weave_dns::Dns;
+use weave_dns::{Dns, Lookup};
 
+use super::command::ControlError;
+use super::names::target;
 use crate::subsystems::Subsystems;
 
-/// Returns the addresses of a name in weaveDNS. As in a container, `NAME.NETWORK` comes first.
-pub(super) fn resolve(daemon: &Subsystems, dns: &Dns, name: &DnsName) -> Vec<IpAddr> {
+/// Returns the addresses of a name in weaveDNS, or of the containers of `PROJECT/SERVICE` or
+/// `CONTAINER@HOST`.
+pub(super) fn resolve(
+    daemon: &Subsystems,
+    dns: &Dns,
+    text: &str,
+) -> Result<Vec<IpAddr>, ControlError> {
+    if text.contains(['/', '@']) {
+        let target = target(daemon, text)?;
+        return Ok(reachable(daemon, dns, Lookup::Target(&target)));
+    }
+
+    let name = text.parse::<DnsName>();
+    let name = name.map_err(|error| ControlError::Refused(error.to_string()))?;
+    Ok(resolve_name(daemon, dns, &name))
+}
+
+/// As in a container, `NAME.NETWORK` comes first.
+fn resolve_name(daemon: &Subsystems, dns: &Dns, name: &DnsName) -> Vec<IpAddr> {
     let text = name.as_str();
     for (dot, _) in text.match_indices('.') {
         if let Ok(name) = text[..dot].parse()
             && let Some(segment) = segment_of(daemon, &text[dot + 1..])
         {
-            let addresses = dns.lookup(&name, |on, _| on == Some(segment.as_str()));
+            let addresses = dns.lookup(Lookup::Name(&name), |on, _| on == Some(segment.as_str()));
             if !addresses.is_empty() {
                 return addresses;
             }
         }
     }
+    reachable(daemon, dns, Lookup::Name(name))
+}
 
+/// Returns the addresses on the exposed networks if there are any, and otherwise the others.
+fn reachable(daemon: &Subsystems, dns: &Dns, subject: Lookup<'_>) -> Vec<IpAddr> {
     let mut exposed = BTreeSet::new();
     for attached in daemon.attachments.endpoints().borrow().values() {
         if attached.container.is_none() {
             exposed.insert(attached.segment.clone());
         }
     }
-    let addresses = dns.lookup(name, |on, _| on.is_none_or(|on| exposed.contains(on)));
+    let addresses = dns.lookup(subject, |on, _| on.is_none_or(|on| exposed.contains(on)));
     if !addresses.is_empty() {
         return addresses;
     }
@@ -43,7 +66,7 @@ pub(super) fn resolve(daemon: &Subsystems, dns: &Dns, name: &DnsName) -> Vec<IpA
             subnets.extend(segment.subnets);
         }
     }
-    dns.lookup(name, |_, address| {
+    dns.lookup(subject, |_, address| {
         !subnets.iter().any(|subnet| subnet.contains(&address))
     })
 }

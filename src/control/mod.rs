@@ -3,6 +3,7 @@
 mod command;
 mod executor;
 mod lookup;
+mod names;
 mod reload;
 mod reset;
 pub(crate) mod socket;

@@ -89,6 +89,9 @@ impl Departure {
                 biased;
                 () = lock.wait_for_commands() => {}
                 result = daemon.ipam.reset() => {
+                    if let (Ok(()), Some(dns)) = (&result, &daemon.dns) {
+                        dns.set_leaving(true);
+                    }
                     let is_final = result.is_ok() && !is_plugin;
                     if respond.send(result).is_ok() && is_final {
                         return;
@@ -99,6 +102,9 @@ impl Departure {
 
             info!("`weave reset` did not finish, so this host stays in the mesh");
             daemon.ipam.cancel_reset();
+            if let Some(dns) = &daemon.dns {
+                dns.set_leaving(false);
+            }
             set_leaving(&daemon, &toggles, false);
         });
 

@@ -38,9 +38,9 @@ pub(super) fn start(
     let dns = Dns::start(&config, context.store.clone(), mesh.publisher())
         .with_endpoints(NetworkSegments(networks.clone()));
 
-    tasks.spawn(dns.clone().follow_claims(mesh.subscribe_to(&[Kind::CLAIM])));
+    tasks.spawn(dns.clone().maintain_claims());
     tasks.spawn(dns.clone().store_claims());
-    let events = mesh.subscribe_to(&[Kind::NAME, Kind::PEER]);
+    let events = mesh.subscribe_to(&[Kind::NAME, Kind::CLAIM, Kind::PEER]);
     tasks.spawn(dns.clone().follow(events));
     if config.has_server {
         tasks.spawn(dns.clone().serve(config));

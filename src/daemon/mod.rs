@@ -33,6 +33,7 @@ use weave_common::task::blocking;
 use weave_common::warnings::{Code, Warning};
 use weave_config::LoadedSettings;
 use weave_datapath::{DatapathConfig, HostDatapath, namespace_pin};
+use weave_dns::Dns;
 use weave_firewall::port_filter;
 use weave_firewall::reconciler::Firewall;
 use weave_gateway::{Egress, Gateways};
@@ -176,6 +177,9 @@ async fn wait_for_exit(
 
 /// Prepares the kernel to keep forwarding without the daemon, and stops the mesh and all tasks.
 async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
+    if let Some(Err(error)) = daemon.dns.as_ref().map(Dns::save_claims) {
+        warn!(%error, "failed to save the owners of names");
+    }
     if daemon.datapath.is_available() {
         // The namespace may have been deleted since the last periodic check.
         if let Err(error) = daemon.datapath.pin_namespace().await {
@@ -633,7 +637,7 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
         conn_limit: settings.conn_limit.unwrap_or(usize::MAX),
         targets: overrides.by_source(&settings.peers),
         resolver: Resolver::new(paths.clone()),
-        cache: Some(paths.run().join("weave/peer-records")),
+        cache: Some(paths.peer_cache()),
     };
     Mesh::start(config, Some(context.store.clone()))
 }

@@ -11,7 +11,7 @@ use weave_catalog::{
 };
 use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels};
 use weave_common::lookup::short_id;
-use weave_common::swarm::TaskState;
+use weave_common::stage::Stage;
 use weave_common::types::{EndpointId, NetworkId};
 use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_docker::engine;
@@ -21,6 +21,7 @@ use weave_plugin::network_spec;
 use weave_plugin::sharing::SharingResolver;
 use weave_policy::Identity;
 
+use crate::stages::Stages;
 use crate::subsystems::Subsystems;
 
 /// Minimum interval between two publications, so that a burst of changes makes one.
@@ -41,6 +42,7 @@ struct Candidate<'a> {
     network: &'a Network,
     endpoint: EndpointId,
     has_address: bool,
+    stage: Stage,
     container: Arc<Container>,
 }
 
@@ -75,7 +77,7 @@ async fn follow(daemon: &Subsystems, source: &WarningSource) {
     let mut containers = daemon.docker.containers.clone();
     // A network's first endpoint can change its segment.
     let mut joined = daemon.networks.joined();
-    let mut replaced = daemon.replaced_containers();
+    let mut stages = daemon.stages();
     if containers.wait_for(Containers::is_known).await.is_err() {
         return;
     }
@@ -88,9 +90,8 @@ async fn follow(daemon: &Subsystems, source: &WarningSource) {
         }
         joined.mark_unchanged();
         let networks = networks(daemon, &definitions).await;
-        let mut candidates = candidates(&networks, &containers.borrow_and_update());
-        let replaced_now = replaced.borrow_and_update().clone();
-        candidates.retain(|one| !replaced_now.contains(short_id(&one.container.id)));
+        stages.refresh();
+        let candidates = candidates(&networks, &containers.borrow_and_update(), &stages);
 
         let (publication, withheld) = collect(daemon, &networks, candidates).await;
         let is_pending = withheld.iter().any(|(_, why)| *why == Withheld::Pending);
@@ -105,7 +106,7 @@ async fn follow(daemon: &Subsystems, source: &WarningSource) {
             Ok(()) = listed.changed() => {}
             Ok(()) = containers.changed() => {}
             Ok(()) = joined.changed() => {}
-            Ok(()) = replaced.changed() => {}
+            Some(()) = stages.changed() => {}
             () = sleep(RETRY_DELAY), if is_pending => {}
             else => return,
         }
@@ -156,13 +157,19 @@ async fn networks(daemon: &Subsystems, definitions: &[engine::Network]) -> Vec<N
 }
 
 /// Returns the candidates, oldest first, so that a new one never displaces a running site.
-fn candidates<'a>(networks: &'a [Network], containers: &Containers) -> Vec<Candidate<'a>> {
+fn candidates<'a>(
+    networks: &'a [Network],
+    containers: &Containers,
+    stages: &Stages,
+) -> Vec<Candidate<'a>> {
     let mut candidates = Vec::new();
-    // A container leaves when it begins to stop, while it can still finish its requests.
-    let is_listed = |c: &Container| {
-        !containers.is_stopping(c) && !containers.is_warming_up(c) && !containers.has_ended(c)
-    };
-    for container in containers.running().filter(|c| is_listed(c)) {
+    for container in containers.running() {
+        // A container leaves when it begins to stop, while it can still finish its requests.
+        let stage = stages.of(containers, container);
+        if !stage.is_listed() {
+            continue;
+        }
+
         for (endpoint, settings) in container.endpoints() {
             if let Some(network) = networks
                 .iter()
@@ -173,6 +180,7 @@ fn candidates<'a>(networks: &'a [Network], containers: &Containers) -> Vec<Candi
                     network,
                     endpoint,
                     has_address: !settings.ip_address.is_empty(),
+                    stage,
                     container: Arc::clone(container),
                 });
             }
@@ -212,7 +220,9 @@ async fn collect(
             {
                 continue;
             }
-            (Ok(Ok(labels)), Some(detail)) => entry(&candidate, detail, &labels),
+            (Ok(Ok(labels)), Some(detail)) if candidate.stage != Stage::Unexamined => {
+                entry(&candidate, detail, &labels)
+            }
             // A new daemon knows its containers from a list before it has inspected them.
             _ => {
                 let known = previous.get(network, &candidate.endpoint);
@@ -231,10 +241,10 @@ fn entry(
     labels: &ContainerLabels,
 ) -> Result<Entry, Withheld> {
     let container = &candidate.container;
-    let health = match container.state {
-        TaskState::Starting => Health::Starting,
-        TaskState::Ready | TaskState::Paused => Health::Healthy,
-        TaskState::Unhealthy | TaskState::Stopping => Health::Unhealthy,
+    let health = match candidate.stage {
+        Stage::Starting => Health::Starting,
+        Stage::Unhealthy => Health::Unhealthy,
+        _ => Health::Healthy,
     };
     let started = detail.started_at.0.unwrap_or(UNIX_EPOCH);
     let started = started.duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -63,6 +63,7 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) -> Servic
         daemon.networks.clone(),
         daemon.attachments.clone(),
         daemon.workloads.clone(),
+        daemon.stages(),
         daemon.locals.clone(),
     ));
     tasks.spawn(sync::sync_containers(Arc::clone(daemon)));

@@ -20,7 +20,7 @@ const NODE_LABEL: &str = "com.docker.swarm.node.id";
 pub(super) fn tasks<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<EndpointId, Backend> {
     let mut tasks = BTreeMap::new();
     for Local {
-        container, state, ..
+        container, stage, ..
     } in locals.filter(|one| one.container.is_task())
     {
         let Some(service) = container.labels.any(SERVICE_LABEL) else {
@@ -41,7 +41,7 @@ pub(super) fn tasks<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<End
                 service: ServiceId(service.to_owned()),
                 network,
                 address,
-                state: *state,
+                state: stage.task_state(),
                 node: node.to_owned(),
                 slot: slot(&container.name).to_owned(),
             };
@@ -113,7 +113,7 @@ mod tests {
         containers.kill("e", 15);
         let locals = Vec::from_iter(containers.running().map(|container| Local {
             container: container.clone(),
-            state: containers.state(container),
+            stage: containers.stage(container),
             labels: None,
             endpoints: BTreeMap::new(),
         }));

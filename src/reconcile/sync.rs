@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use weave_common::lookup::short_id;
 use weave_common::peer_address::PeerAddress;
-use weave_common::swarm::TaskState;
+use weave_common::stage::Stage;
 use weave_common::types::EndpointId;
 use weave_docker::mirror::{Containers, Mirror, Query};
 use weave_gateway::{PUBLISH, Running};
@@ -21,17 +20,13 @@ use crate::subsystems::Subsystems;
 pub(super) async fn sync_containers(daemon: Arc<Subsystems>) {
     let mut locals = daemon.locals.subscribe();
     let mut attached = daemon.attachments.endpoints();
-    let mut replaced = daemon.replaced_containers();
     let mut previous = Arc::default();
     loop {
-        let replaced_now = replaced.borrow_and_update().clone();
         let current = locals.borrow_and_update().clone();
         if let Some(current) = current {
             let all = || current.values().map(Arc::as_ref);
             daemon.services.set_tasks(tasks(all()));
-            daemon
-                .gateways
-                .set_running(&publishers(all(), &replaced_now));
+            daemon.gateways.set_running(&publishers(all()));
 
             let mut names = BTreeMap::new();
             for local in changed(&current, &previous) {
@@ -49,26 +44,21 @@ pub(super) async fn sync_containers(daemon: Arc<Subsystems>) {
         tokio::select! {
             Ok(()) = locals.changed() => {}
             Ok(()) = attached.changed() => {}
-            Ok(()) = replaced.changed() => {}
             else => return,
         }
     }
 }
 
-fn publishers<'a>(
-    locals: impl Iterator<Item = &'a Local>,
-    replaced: &BTreeSet<String>,
-) -> BTreeMap<EndpointId, Running> {
+fn publishers<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<EndpointId, Running> {
     let mut running = BTreeMap::new();
     for local in locals.filter(|local| local.container.labels.has(PUBLISH)) {
-        let is_ready = match local.state {
-            _ if replaced.contains(short_id(&local.container.id)) => Some(false),
-            TaskState::Starting => None,
-            state => Some(state.is_ready()),
-        };
         for endpoint in local.endpoints.keys() {
-            let name = local.container.name.clone();
-            running.insert(endpoint.clone(), Running { name, is_ready });
+            let now = Running {
+                name: local.container.name.clone(),
+                is_ready: local.stage.serves_ports(),
+                is_standby: local.stage == Stage::StandingBy,
+            };
+            running.insert(endpoint.clone(), now);
         }
     }
     running

@@ -13,7 +13,7 @@ use weave_common::types::{EndpointId, NetworkId, SegmentId};
 use weave_common::warnings::{Code, Warning, summarise};
 use weave_config::Scope;
 use weave_datapath::{DatapathError, HostDatapath};
-use weave_dns::{DnsStatus, ListenError};
+use weave_dns::{Dns, DnsStatus, ListenError};
 use weave_health::warnings::WarningPublisher;
 use weave_health::{HealthStatus, LostHost};
 use weave_ipam::IpamStatus;
@@ -225,7 +225,7 @@ impl Collector {
 
         warnings.extend(self.daemon.catalog.warnings(&nicknames));
         if let Some(dns) = &self.daemon.dns {
-            warnings.extend(dns.lost_names(&nicknames));
+            warnings.extend(self.standby_warnings(dns));
             let resolved = dns.shared_lookups();
             if !resolved.is_empty() {
                 warnings.extend(misled_clients(&self.daemon.health.status(), &resolved));
@@ -422,6 +422,17 @@ impl Collector {
             flow.network = report.network_name(&flow.key.segment);
         }
         flows
+    }
+
+    fn standby_warnings(&self, dns: &Dns) -> Vec<Warning> {
+        // A name's last owner may have been removed.
+        let mesh = &self.daemon.mesh;
+        dns.standby_warnings(|| {
+            let (peers, removals) = (mesh.status().peers, mesh.removals());
+            let current = peers.iter().map(|peer| (peer.id, peer.nickname.as_str()));
+            let removed = removals.iter().map(|one| (one.id, one.nickname.as_str()));
+            Nicknames::new(current.chain(removed))
+        })
     }
 
     fn dns_status(&self, wanted: Wanted<'_>, mesh: Option<&MeshStatus>) -> Option<DnsStatus> {

@@ -608,6 +608,7 @@ pub(crate) mod examples {
             known: 2,
             local: 1,
             unreachable: 1,
+            standbys: Vec::new(),
             entries: vec![entry("shop", 2, 1, true), entry("out", 9, 2, false)],
         }
     }

@@ -181,10 +181,11 @@ configure_owners() {
   d 1 rm -f removed >/dev/null
 
   d 1 stop -t 0 lost >/dev/null
+  weave 1 dns-add lost@host2 >/dev/null
   wait_for 20 run_anew 2 lost weave -v promoted:/data
   d 1 start lost >/dev/null
-  stores name-owners has_lost
   stores name-owners 'volume promoted'
+  d 2 stop -t 0 lost >/dev/null
   stores logged-outages name-lost
 }
 

@@ -41,6 +41,15 @@ pub fn assert_bytes(name: &str, bytes: impl AsRef<[u8]>) {
         .unwrap();
 }
 
+/// Returns the bytes of the entry `name`, for a format that is only read.
+pub fn pinned(name: &str) -> Vec<u8> {
+    let text = fs::read_to_string(FILE).unwrap();
+    let mut entries = text.lines().filter_map(|line| line.split_once(' '));
+    let (_, hex) = entries.find(|(other, _)| *other == name).unwrap();
+    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    (0..hex.len()).step_by(2).map(byte).collect()
+}
+
 /// Asserts that `value` encodes to the entry `name`, and that it decodes from that entry both with
 /// and without unknown trailing fields.
 #[track_caller]

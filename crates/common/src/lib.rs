@@ -23,6 +23,7 @@ pub mod quota;
 #[cfg(feature = "schema")]
 mod schema;
 pub mod source_key;
+pub mod stage;
 pub mod store;
 pub mod subnet;
 pub mod suspects;

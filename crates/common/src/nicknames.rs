@@ -57,6 +57,17 @@ impl Nicknames {
         short_list(peers.into_iter().map(|peer| self.unique(peer)))
     }
 
+    /// Returns how to name `peer` in a command: by its nickname, unless that is ambiguous or would need
+    /// quotes.
+    pub fn argument(&self, peer: PeerId) -> String {
+        let nickname = self.unique(peer);
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        if nickname.chars().all(is_plain) {
+            return nickname;
+        }
+        peer.short()
+    }
+
     /// Returns whether several peers have this nickname.
     pub fn is_shared(&self, nickname: &str) -> bool {
         self.shared.contains(nickname)

@@ -82,6 +82,11 @@ impl Paths {
         self.root.join("run/weave/control.sock")
     }
 
+    /// Returns the directory in which the daemon caches the records of other hosts.
+    pub fn peer_cache(&self) -> PathBuf {
+        self.root.join("run/weave/peer-records")
+    }
+
     /// Returns the file that holds the plugin's recent log output.
     pub fn plugin_log(&self) -> PathBuf {
         self.root.join("run/weave/log")

@@ -46,6 +46,7 @@ const MODULES: &[&str] = &[
     "resolver",
     "sandbox",
     "services",
+    "stages",
     "status",
     "subsystems",
     "transport",

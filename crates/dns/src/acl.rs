@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use weave_common::types::SegmentId;
 use weave_linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, is_docker_bridge, is_exposed};
 
 use super::host::Interfaces;
@@ -48,7 +49,18 @@ pub(super) enum Client<'a> {
     Sandbox(&'a Sandbox),
 }
 
-impl Client<'_> {
+impl<'a> Client<'a> {
+    /// Returns the segments that a container is on.
+    pub(super) fn segments(self) -> impl Iterator<Item = &'a SegmentId> {
+        let (containers, networks) = match self {
+            Self::Host => (&[][..], &[][..]),
+            Self::Container(containers) => (containers, &[][..]),
+            Self::Sandbox(sandbox) => (&[][..], &sandbox.networks[..]),
+        };
+        let own = containers.iter().flat_map(|container| &container.segments);
+        own.chain(networks.iter().map(|network| &network.segment))
+    }
+
     /// Returns whether the client can resolve the names on `segment`.
     pub(super) fn is_on(self, segment: &str) -> bool {
         match self {

@@ -99,6 +99,7 @@ fn zone() -> Zone {
         names: name.parse().into_iter().collect(),
     });
     let registration = Registration {
+        origin: None,
         is_unready: false,
         container: None,
         bindings: bindings.into(),
@@ -107,7 +108,7 @@ fn zone() -> Zone {
     let domain = "weave.local".parse().expect("a domain");
     let mut table = Table::new(PeerId::from_bytes([1; 16]), &domain);
     table.set_local([("c", registration.encode())].into_iter().collect());
-    let mut zone = Zone::new(domain, 1, table);
+    let mut zone = Zone::new(domain, 1, table, std::time::Instant::now());
     zone.acl.interfaces = [(Source::TEST_INTERFACE, Behind::Containers)].into();
     zone.acl.own = [HOST.into()].into();
     zone.acl.insert(&Arc::new(LocalContainer {

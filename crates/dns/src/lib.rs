@@ -11,7 +11,6 @@
 
 mod acl;
 mod answer;
-mod claims;
 mod counters;
 mod demand;
 mod fallback;
@@ -25,9 +24,12 @@ mod intercept;
 mod local;
 mod name;
 mod outbound;
+mod owners;
 mod record;
 mod sandbox;
 mod server;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod simulation;
 mod status;
 mod swarm;
 mod table;
@@ -37,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
@@ -45,7 +47,7 @@ use thiserror::Error;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
-use weave_common::lookup::Ambiguous;
+use weave_common::lookup::{Ambiguous, short_id};
 use weave_common::quota::Quota;
 use weave_common::store::{Discard, Document, Saved, Store, StoreError};
 use weave_common::task::run_blocking;
@@ -57,8 +59,6 @@ use weave_sandbox::Outcomes;
 pub use self::acl::Bridges;
 pub use self::answer::Subnets;
 use self::answer::Zone;
-use self::claims::Claims;
-pub use self::claims::{CLAIMS_DOCUMENT, DataHolder, NameTaken, NewContainer, stored_claims};
 use self::counters::Counters;
 use self::demand::{Demand, Holder};
 pub use self::hold::Endpoints;
@@ -69,12 +69,17 @@ use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::name::registered_name;
 pub use self::outbound::{ContainerPolicy, OutboundPolicy};
+use self::owners::Storage;
+pub use self::owners::record::claimed_names;
+pub use self::owners::{
+    Duty, Move, MoveError, NameTaken, NewContainer, Owner, Profile, Standby, Target, Verdicts,
+};
 pub use self::record::{Binding, can_read_records};
 pub use self::sandbox::{OtherNames, Sandbox, SandboxNetwork, Sandboxes};
 use self::server::Server;
 pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
-pub use self::swarm::{LocalTask, TaskEndpoint, TaskStage};
-use self::table::{Table, tree_key};
+pub use self::swarm::{LocalTask, TaskEndpoint};
+use self::table::{Entry, Table, tree_key};
 use self::upstream::Upstreams;
 
 /// Interval at which the host's addresses and DNS servers are polled for changes.
@@ -215,6 +220,12 @@ pub enum DnsError {
     /// The names could not be persisted, and nothing was changed.
     #[error("failed to persist DNS names: {0}")]
     Store(#[from] StoreError),
+    /// A name has changed its owner, but this host has not stored that.
+    #[error("the change is in effect, but this host has not stored it yet: {0}")]
+    Unsaved(StoreError),
+    /// A name cannot be moved or freed.
+    #[error(transparent)]
+    Move(#[from] MoveError),
 }
 
 /// The reason why the server is not listening.
@@ -270,6 +281,15 @@ pub struct NameRequest {
     pub addresses: BTreeSet<IpAddr>,
 }
 
+/// What to [look up](Dns::lookup).
+#[derive(Debug, Clone, Copy)]
+pub enum Lookup<'a> {
+    /// A name, with or without the domain.
+    Name(&'a DnsName),
+    /// The containers of a service.
+    Target(&'a Target),
+}
+
 /// A cloneable handle to weaveDNS.
 #[derive(Debug, Clone)]
 pub struct Dns {
@@ -286,7 +306,7 @@ struct Shared {
     publish: Mutex<Publish>,
     /// Serialises changes to the added names, including the disk write.
     store: Mutex<Store>,
-    claims: Claims,
+    storage: Storage,
     upstreams: Upstreams,
     /// Limits the UDP queries that are held until their client is identified, by their interface.
     /// Their source addresses can be forged at will.
@@ -337,10 +357,14 @@ impl Dns {
             Mutex::new((Demand::new(*saved.content()), saved))
         });
         let table = Table::new(config.id, &config.domain);
+        let mut zone = Zone::new(config.domain.clone(), config.ttl, table, Instant::now());
+        let (storage, memory) = Storage::open(&store, config.id);
+        zone.restore(memory, Instant::now());
+
         let shared = Shared {
-            zone: RwLock::new(Zone::new(config.domain.clone(), config.ttl, table)),
+            zone: RwLock::new(zone),
             publish: Mutex::new(Box::new(publish)),
-            claims: Claims::load(config.id, &store),
+            storage,
             store: Mutex::new(store),
             upstreams: Upstreams::default(),
             waiting: Quota::new(MAX_WAITING, MAX_QUERIES_PER_CLIENT),
@@ -361,8 +385,7 @@ impl Dns {
             shared: Arc::new(shared),
         };
 
-        dns.change(|zone| zone.local.handle_added(added));
-        dns.update_claims();
+        dns.change(|zone| zone.handle_added(added));
         dns
     }
 
@@ -374,17 +397,15 @@ impl Dns {
         self
     }
 
-    /// Applies the mesh's events about names and peers until it shuts down.
+    /// Applies the mesh's events about names, claims and peers until it shuts down.
     pub async fn follow(self, mut mesh_events: MeshEvents) {
         let mut batch = Vec::new();
         while mesh_events.recv_many(&mut batch, BATCH_SIZE).await > 0 {
-            self.shared.write(|zone| {
+            self.change(|zone| {
                 for event in batch.drain(..) {
-                    zone.swarm.handle_mesh_event(&event);
-                    zone.table.handle_mesh_event(event);
+                    zone.handle_mesh_event(event, Instant::now());
                 }
             });
-            self.shared.changes.send_replace(());
         }
     }
 
@@ -531,13 +552,7 @@ impl Dns {
             .flatten()
             .any(|container| container.has_dns_args);
 
-        self.change(|zone| {
-            for (id, container) in changes {
-                zone.handle_container(id, container);
-            }
-            zone.table.handle_complete();
-        });
-        self.update_claims();
+        self.change(|zone| zone.handle_containers(changes));
         if has_clients {
             self.shared.demand_changed.notify_one();
         }
@@ -547,7 +562,7 @@ impl Dns {
     pub fn set_tasks(&self, tasks: Option<Vec<LocalTask>>) {
         let is_same = |zone: &Zone| zone.swarm.tasks() == tasks.as_deref();
         if !self.shared.read(is_same) {
-            self.change(|zone| zone.swarm.handle_tasks(tasks, &zone.domain));
+            self.change(|zone| zone.handle_tasks(tasks));
         }
     }
 
@@ -571,34 +586,51 @@ impl Dns {
         self.shared.read(|zone| qualify(&zone.domain, name))
     }
 
-    /// Adds a name and persists it. If the name leads to data, it leaves all other hosts.
-    pub fn add(&self, request: NameRequest) -> Result<(), DnsError> {
+    /// Adds a name and persists it. If the name has an owner, it moves here.
+    pub fn add(&self, request: NameRequest) -> Result<Vec<Move>, DnsError> {
         let target = |zone: &Zone| zone.local.target(&zone.domain, &request);
         let (id, name) = self.shared.read(target)?;
         self.change_added(|local, domain| local.with_name(domain, request))?;
-        self.renew_claim(&id, &name);
-        Ok(())
+
+        let (clock, now) = (SystemTime::now(), Instant::now());
+        self.saved(self.change(|zone| zone.move_here(&id, &name, clock, now)))
     }
 
-    /// Removes names added with [`add`](Self::add). An omitted name or address list matches all.
-    pub fn remove(&self, request: NameRequest) -> Result<(), DnsError> {
+    /// Removes names added with [`add`](Self::add), and returns those that this has freed. An omitted
+    /// name or address list matches all.
+    pub fn remove(&self, request: NameRequest) -> Result<Vec<Move>, DnsError> {
         let id = self.shared.read(|zone| zone.local.id_in(&request))?;
+        let name = request.name.as_ref().map(|name| self.qualify(name));
+        let name = name.transpose()?;
         self.change_added(|local, domain| local.without_name(domain, request))?;
-        self.release_claims(&id);
-        Ok(())
+
+        self.saved(self.change(|zone| {
+            let container = zone.local.container(&id).map(|one| one.name.clone());
+            zone.free_removed(
+                &container.unwrap_or_default(),
+                name.as_ref(),
+                Instant::now(),
+            )
+        }))
     }
 
-    /// Returns the full or short IDs of containers that have added names or claims, but may not be
-    /// running.
-    pub fn absent_containers(&self) -> BTreeSet<String> {
-        let mut absent = self.shared.claims.idle_holders();
-        absent.extend(self.shared.read(|zone| zone.local.absent_containers()));
-        absent
+    /// Returns the full or short IDs of the containers that keep added or claimed names, each with
+    /// whether it is running.
+    pub fn kept_containers(&self) -> BTreeMap<String, bool> {
+        self.shared.read(|zone| {
+            let running = BTreeSet::from_iter(zone.local.ids().map(|id| short_id(&id).to_owned()));
+            let holders = zone.owners.holders().into_iter();
+            let mut kept =
+                BTreeMap::from_iter(holders.map(|id| (id.clone(), running.contains(&id))));
+            let absent = zone.local.absent_containers().into_iter();
+            kept.extend(absent.map(|id| (id, false)));
+            kept
+        })
     }
 
-    /// Removes the added names and the claims of a deleted container.
+    /// Removes the added names of a deleted container. Those that it has claimed expire a day later.
     pub fn forget_container(&self, id: &str) -> Result<(), DnsError> {
-        self.release_claims(id);
+        self.change(|zone| zone.handle_removed(id, Instant::now()));
         if !self
             .shared
             .read(|zone| zone.local.absent_containers().contains(id))
@@ -613,24 +645,27 @@ impl Dns {
         self.shared.write(|zone| zone.ttl = ttl);
     }
 
-    /// Returns the addresses of a name that `is_wanted` accepts, given their segment. They are
-    /// shuffled, with local ones first.
+    /// Returns the addresses of a name or a service that `is_wanted` accepts, given their segment. They
+    /// are shuffled, with local ones first.
     pub fn lookup(
         &self,
-        name: &DnsName,
+        subject: Lookup<'_>,
         is_wanted: impl Fn(Option<&str>, IpAddr) -> bool,
     ) -> Vec<IpAddr> {
         let mut addresses = BTreeMap::new();
         self.shared.read(|zone| {
-            let Ok(name) = qualify(&zone.domain, name) else {
-                return;
+            let is_relevant = |entry: &Entry<'_>| is_wanted(entry.segment, entry.address);
+            let entries = match subject {
+                Lookup::Name(name) => match qualify(&zone.domain, name) {
+                    Ok(name) => zone.table.select(&tree_key(name.as_str()), is_relevant),
+                    Err(_) => Vec::new(),
+                },
+                Lookup::Target(target) => match zone.identify(target) {
+                    Ok(target) => zone.table.serving(&target, is_relevant),
+                    Err(_) => Vec::new(),
+                },
             };
-
-            let key = tree_key(name.as_str());
-            for entry in zone
-                .table
-                .select(&key, |entry| is_wanted(entry.segment, entry.address))
-            {
+            for entry in entries {
                 *addresses.entry(entry.address).or_insert(false) |= zone.table.is_local(&entry);
             }
         });
@@ -646,7 +681,7 @@ impl Dns {
     pub fn shared_lookups(&self) -> Vec<(String, SegmentId)> {
         self.shared.read(|zone| {
             let prefix = format!("{}.", tree_key(zone.domain.as_str()));
-            let recent = zone.table.lookups.recent(Instant::now()).into_iter();
+            let recent = zone.table.shared_lookups.recent(Instant::now()).into_iter();
             let short =
                 |(key, segment): (String, _)| Some((tree_key(key.strip_prefix(&prefix)?), segment));
             recent.filter_map(short).collect()
@@ -658,21 +693,15 @@ impl Dns {
         self.shared.listening.borrow().clone()
     }
 
-    /// Returns all entries but those that have lost their name, sorted by their labels from right to
+    /// Returns all entries that the owners of their names admit, sorted by their labels from right to
     /// left.
     pub fn entries(&self) -> Vec<DnsEntry> {
-        let read = |zone: &Zone| (zone.table.records(), zone.table.losers().clone());
-        let (hosts, losers) = self.shared.read(read);
+        let snapshot = self.shared.read(|zone| zone.table.snapshot());
 
         let mut entries = Vec::new();
-        for (owner, records, reachable) in hosts {
-            for (id, value) in records.iter() {
-                let mut all = DnsEntry::all_of(owner, value, reachable);
-                all.retain(|entry| {
-                    let segment = entry.segment.as_ref().map(SegmentId::as_str);
-                    !losers.contains(&tree_key(entry.name.as_str()), segment, owner, id)
-                });
-                entries.append(&mut all);
+        for entry in snapshot.entries() {
+            if self.shared.read(|zone| zone.table.admits(&entry)) {
+                entries.extend(DnsEntry::new(&entry));
             }
         }
         entries
@@ -712,6 +741,7 @@ impl Dns {
             known,
             local: shared.read(|zone| zone.table.local_count()),
             unreachable,
+            standbys: shared.read(Zone::standbys),
             entries: Vec::new(),
         }
     }
@@ -731,27 +761,38 @@ impl Dns {
             let store = self.shared.store.lock();
             let added = self.shared.read(|zone| plan(&zone.local, &zone.domain))?;
             DOCUMENT.save(&store, &added)?;
-            self.change(|zone| zone.local.handle_added(added));
+            self.change(|zone| zone.handle_added(added));
             Ok(())
         })
     }
 
-    /// Applies a local change, publishes the resulting records and wakes held queries.
-    fn change(&self, change: impl FnOnce(&mut Zone)) {
+    /// Applies a change, passes its consequences on, and wakes the held queries.
+    fn change<T>(&self, change: impl FnOnce(&mut Zone) -> T) -> T {
+        let Shared { storage, .. } = &*self.shared;
         let publish = self.shared.publish.lock();
-        let (records, is_complete) = self.shared.write(|zone| {
-            change(zone);
-            let records = zone.local.records();
-            let records: Records = records.iter().chain(zone.swarm.records()).collect();
-            zone.table.set_local(records.clone());
-            (records, zone.table.is_complete())
+        let (result, outputs) = self.shared.write(|zone| {
+            let result = change(zone);
+            (result, zone.settle(Instant::now()))
         });
 
-        // Until Docker has listed its containers, other hosts keep the names of the previous daemon.
-        if is_complete {
-            publish(Kind::NAME, records);
+        // A host that has the names without the claims could take a standby for a replica.
+        if let Some(claims) = outputs.claims {
+            publish(Kind::CLAIM, claims);
         }
+        if let Some(names) = outputs.names {
+            publish(Kind::NAME, names);
+            let verdicts = self.shared.read(|zone| zone.local.verdicts());
+            if *storage.verdicts.borrow() != verdicts {
+                storage.verdicts.send_replace(verdicts);
+            }
+        }
+        if outputs.must_save {
+            storage.unsaved.notify_one();
+        }
+
+        storage.rescheduled.notify_one();
         self.shared.changes.send_replace(());
+        result
     }
 
     /// Rereads the host's interfaces and DNS servers. `own` is this server's listen address.

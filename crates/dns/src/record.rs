@@ -33,17 +33,43 @@ pub(super) struct Registration {
     pub(super) bindings: Vec<Binding>,
     /// Whether the container is starting, unhealthy, paused or stopping.
     pub(super) is_unready: bool,
+    /// The container's service and role. They are appended to the other fields.
+    #[serde(skip)]
+    pub(super) origin: Option<(Option<String>, Role)>,
+}
+
+/// What the [owners of names](crate::owners) need to know about another host's container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Role {
+    /// It shares its names with other hosts.
+    Replica,
+    /// It has data, and its host claims its names.
+    Holder,
+    /// It is a swarm task.
+    Task,
+    /// It is denied some of its names.
+    Standby,
+    /// It neither claims its names, nor keeps another host from doing so.
+    Bystander,
 }
 
 impl Registration {
     /// Encodes the record for the wire.
     pub(super) fn encode(&self) -> Bytes {
-        codec::encode(FORMAT_VERSION, self)
+        match &self.origin {
+            Some(origin) => codec::encode(FORMAT_VERSION, &(self, origin)),
+            None => codec::encode(FORMAT_VERSION, self),
+        }
     }
 
     /// Decodes a record received from a peer.
+    #[cfg(any(test, feature = "test-utils"))]
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        codec::decode(FORMAT_VERSION, value)
+        let (registration, origin) = codec::decode_extended(FORMAT_VERSION, value)?;
+        Ok(Self {
+            origin,
+            ..registration
+        })
     }
 }
 
@@ -54,6 +80,8 @@ pub(super) struct RegistrationRef<'a> {
     pub(super) container: Option<&'a str>,
     pub(super) bindings: Vec<BindingRef<'a>>,
     pub(super) is_unready: bool,
+    #[serde(skip)]
+    pub(super) origin: Option<(Option<&'a str>, Role)>,
 }
 
 /// A [`Binding`] of a [`RegistrationRef`].
@@ -68,7 +96,11 @@ pub(super) struct BindingRef<'a> {
 impl<'a> RegistrationRef<'a> {
     /// Decodes the output of [`Registration::encode`].
     pub(super) fn decode(value: &'a [u8]) -> Result<Self, FormatError> {
-        codec::decode(FORMAT_VERSION, value)
+        let (registration, origin) = codec::decode_extended(FORMAT_VERSION, value)?;
+        Ok(Self {
+            origin,
+            ..registration
+        })
     }
 }
 
@@ -85,30 +117,31 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn records_round_trip(
-            container: Option<String>,
-            segment in proptest::option::of("[a-z0-9./:]{1,60}"),
-            addresses: Vec<IpAddr>,
-            names in proptest::collection::vec("[a-z0-9_-]{1,20}(\\.[a-z0-9]{1,20}){0,3}", 0..5),
-        ) {
-            let record = Registration {
-                container,
-                is_unready: true,
-                bindings: vec![Binding {
-                    segment: segment.map(|name| SegmentId::of_name(&name)),
-                    addresses,
-                    names: names.iter().map(|name| name.parse().unwrap()).collect(),
-                }],
-            };
-            prop_assert_eq!(Registration::decode(&record.encode()), Ok(record));
-        }
+           #[test]
+           fn records_round_trip(
+               container: Option<String>,
+               segment in proptest::option::of("[a-z0-9./:]{1,60}"),
+               addresses: Vec<IpAddr>,
+               names in proptest::collection::vec("[a-z0-9_-]{1,20}(\\.[a-z0-9]{1,20}){0,3}", 0..5),
+           ) {
+               let record = Registration {
+    origin: None,
+                   container,
+                   is_unready: true,
+                   bindings: vec![Binding {
+                       segment: segment.map(|name| SegmentId::of_name(&name)),
+                       addresses,
+                       names: names.iter().map(|name| name.parse().unwrap()).collect(),
+                   }],
+               };
+               prop_assert_eq!(Registration::decode(&record.encode()), Ok(record));
+           }
 
-        #[test]
-        fn no_value_makes_decoding_panic(value: Vec<u8>) {
-            let _ = Registration::decode(&value);
-        }
-    }
+           #[test]
+           fn no_value_makes_decoding_panic(value: Vec<u8>) {
+               let _ = Registration::decode(&value);
+           }
+       }
 
     #[test]
     fn invalid_names_fail_to_decode() {

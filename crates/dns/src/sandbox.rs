@@ -90,6 +90,15 @@ impl Sandbox {
 }
 
 impl SandboxNetwork {
+    /// Returns whether the network has the name that Compose or a stack gives those of `project`.
+    pub(super) fn belongs_to(&self, project: &str) -> bool {
+        let rest = self
+            .name
+            .as_deref()
+            .and_then(|own| own.strip_prefix(project));
+        rest.is_some_and(|rest| rest.starts_with('_'))
+    }
+
     /// Returns whether `name` is the network's name, either exactly, as Docker requires, or in the
     /// lower case that a reverse lookup returns.
     pub(super) fn is_called(&self, name: &str) -> bool {

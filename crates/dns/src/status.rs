@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use weave_common::types::{DnsName, PeerId, SegmentId};
 
 use super::answer::QueryOutcome;
-use super::record::Registration;
+use super::owners::Standby;
+use super::table::Entry;
 
 /// The status of weaveDNS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +50,9 @@ pub struct DnsStatus {
     /// Number of entries whose host is unreachable.
     #[serde(rename = "unreachable_entries")]
     pub unreachable: usize,
+    /// The containers that stand by, on this host and on the reachable ones.
+    #[serde(default)]
+    pub standbys: Vec<Standby>,
     /// All entries, if they were requested.
     pub entries: Vec<DnsEntry>,
 }
@@ -154,23 +158,15 @@ pub struct DnsEntry {
 }
 
 impl DnsEntry {
-    /// Returns an entry for each name and address of a record.
-    pub(super) fn all_of(owner: PeerId, value: &[u8], reachable: bool) -> Vec<Self> {
-        let registration = Registration::decode(value).unwrap_or_default();
-
-        let mut entries = Vec::new();
-        for binding in &registration.bindings {
-            for name in &binding.names {
-                entries.extend(binding.addresses.iter().map(|&address| Self {
-                    name: name.clone(),
-                    address,
-                    container: registration.container.clone(),
-                    segment: binding.segment.clone(),
-                    peer: owner,
-                    reachable,
-                }));
-            }
-        }
-        entries
+    /// Returns `None` if the entry's host has sent a malformed name or segment.
+    pub(super) fn new(entry: &Entry<'_>) -> Option<Self> {
+        Some(Self {
+            name: entry.name.parse().ok()?,
+            address: entry.address,
+            container: entry.container.map(str::to_owned),
+            segment: entry.segment.map(SegmentId::parse).transpose().ok()?,
+            peer: entry.owner,
+            reachable: entry.presence.is_current(),
+        })
     }
 }

@@ -15,11 +15,12 @@ use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use weave_common::lookup::short_id;
+use weave_common::stage::Stage;
 use weave_common::types::{DnsName, PeerId, SegmentId};
 use weave_mesh::{Kind, MeshEvent, Presence};
 
 use super::name::registered_name;
-use super::record::{Binding, Registration};
+use super::record::{Binding, Registration, Role};
 
 /// The ID of the empty record with which a host says that it registers the names of its tasks.
 const MARKER: &str = "swarm";
@@ -27,7 +28,7 @@ const MARKER: &str = "swarm";
 /// How the ID of a task's record begins. The short ID of its container follows.
 pub(super) const TASK_PREFIX: &str = "task/";
 
-/// The same for a task that is [withdrawn](TaskStage::Withdrawn).
+/// The same for a task that is [withdrawn](Stage::Withdrawn).
 pub(super) const WITHDRAWN_PREFIX: &str = "withdrawn/";
 
 /// How the ID of the record with a service's virtual IPs begins. The service's ID follows.
@@ -44,23 +45,12 @@ pub struct LocalTask {
     pub service_id: String,
     /// The name of its service.
     pub service: String,
-    /// Which of its names lead to it.
-    pub stage: TaskStage,
+    /// The same as `STACK/SERVICE`, if it belongs to a stack.
+    pub identity: Option<String>,
+    /// Decides which of its names lead to it. That of its virtual IP exists in every stage.
+    pub stage: Stage,
     /// Its endpoints on our networks.
     pub endpoints: Vec<TaskEndpoint>,
-}
-
-/// How well a [`LocalTask`] can serve. The name of its virtual IP exists in every stage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TaskStage {
-    /// It should get new clients.
-    Ready,
-    /// It does not listen yet, or is paused.
-    Unready,
-    /// Swarm is about to stop it. It only stands in for the tasks that are not ready.
-    Withdrawn,
-    /// It has received its stop signal, or has become unhealthy.
-    Ending,
 }
 
 /// An endpoint of a [`LocalTask`].
@@ -152,9 +142,9 @@ fn registrations(tasks: &[LocalTask], domain: &DnsName) -> BTreeMap<String, Regi
     let mut all = BTreeMap::from([(MARKER.to_owned(), Registration::default())]);
     for task in tasks {
         let prefix = match task.stage {
-            TaskStage::Ready | TaskStage::Unready => Some(TASK_PREFIX),
-            TaskStage::Withdrawn => Some(WITHDRAWN_PREFIX),
-            TaskStage::Ending => None,
+            Stage::Withdrawn => Some(WITHDRAWN_PREFIX),
+            stage if stage.is_ending() => None,
+            _ => Some(TASK_PREFIX),
         };
         if let Some(prefix) = prefix {
             let id = format!("{prefix}{}", short_id(&task.container));
@@ -170,10 +160,11 @@ fn registrations(tasks: &[LocalTask], domain: &DnsName) -> BTreeMap<String, Regi
             let service = all.entry(id).or_insert_with(|| Registration {
                 container: Some(task.service.clone()),
                 is_unready: true,
+                origin: Some((task.identity.clone(), Role::Task)),
                 ..Registration::default()
             });
 
-            service.is_unready &= task.stage != TaskStage::Ready;
+            service.is_unready &= !task.stage.is_ready();
             let binding = bind(endpoint, vip, service_names(task, endpoint, "", domain));
             if !service.bindings.contains(&binding) {
                 service.bindings.push(binding);
@@ -186,7 +177,8 @@ fn registrations(tasks: &[LocalTask], domain: &DnsName) -> BTreeMap<String, Regi
 fn task_registration(task: &LocalTask, domain: &DnsName) -> Registration {
     let mut registration = Registration {
         container: Some(task.name.clone()),
-        is_unready: task.stage != TaskStage::Ready,
+        is_unready: !task.stage.is_ready(),
+        origin: Some((task.identity.clone(), Role::Task)),
         ..Registration::default()
     };
     for endpoint in &task.endpoints {

@@ -96,7 +96,7 @@ async fn names_resolve_over_udp_and_tcp() {
     assert_eq!(
         running
             .dns
-            .lookup(&"foo".parse().unwrap(), |_, _| true)
+            .lookup(Lookup::Name(&"foo".parse().unwrap()), |_, _| true)
             .len(),
         1
     );

@@ -59,8 +59,6 @@ pub struct Specification {
     pub hostname: String,
     /// The labels, including those of the image.
     pub labels: ContainerLabels,
-    /// The paths that are declared as volumes, as keys.
-    pub volumes: BTreeMap<PathBuf, Value>,
 }
 
 /// The state of a container's latest run.

@@ -22,7 +22,7 @@ use weave_common::task::blocking;
 use weave_docker::abridge;
 use weave_docker::container_config::{CONFIG, ContainerConfig, State};
 use weave_docker::data_root::DataRoot;
-use weave_docker::engine::{ContainerImage, HostConfig, Timestamp};
+use weave_docker::engine::{ContainerImage, HostConfig};
 use weave_docker::mirror::Swarm;
 use weave_gateway::GATEWAY_LABELS;
 use weave_policy::{EGRESS, POLICY_LABELS};
@@ -94,8 +94,6 @@ pub struct StoredContainer {
     pub hostname: String,
     /// The mounts that may hold its data.
     pub mounts: DataMounts,
-    /// When it was created.
-    pub created: Timestamp,
     /// The state of its latest run.
     pub state: State,
     /// Whether `docker stop` or `docker kill` has ended its last run. The API does not report that.
@@ -152,7 +150,6 @@ impl StoredContainer {
             mounts: DataMounts::of_config(&stored, root),
             labels: stored.config.labels,
             hostname: stored.config.hostname,
-            created: stored.created,
             state: stored.state,
             is_stopped_by_user: stored.has_been_manually_stopped,
             networks,

@@ -1,102 +1,106 @@
-//! Decides whether a container holds data of its own, which a namesake on another host would lack.
+//! Finds the data of a container, which a namesake on another host would lack.
 //!
-//! That is so if it can write to a named volume on this host's disk, or to a bind mount in a path
-//! that its image declares as a volume. Anonymous volumes don't count, because many stateless
-//! images declare `/tmp`.
+//! That is every named volume and every bind-mounted directory that it can write to, and that is on
+//! this host's own disk. Anonymous volumes don't count, because many stateless images declare `/tmp`.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::sys::stat::{major, minor};
 use serde_json::Value;
-use tracing::debug;
-use weave_common::nicknames::short_list;
+use tokio::time::timeout;
+use weave_common::task::blocking;
 use weave_docker::container_config::ContainerConfig;
-use weave_docker::engine::{ContainerImage, Engine};
 
-/// The file systems of the local driver's option `type` that are shared between hosts, or empty at
-/// every start.
-const NOT_OWN: [&str; 8] = [
+/// The file systems that hosts share.
+const SHARED: [&str; 14] = [
     "nfs",
     "nfs4",
     "cifs",
     "smb3",
     "ceph",
     "glusterfs",
-    "tmpfs",
-    "ramfs",
+    "lustre",
+    "gfs2",
+    "ocfs2",
+    "fuse.ceph-fuse",
+    "fuse.glusterfs",
+    "fuse.juicefs",
+    "fuse.s3fs",
+    "fuse.sshfs",
 ];
 
-/// The directories for temporary files and sockets.
-const VOLATILE: [&str; 3] = ["/tmp", "/run", "/var/run"];
+/// The types of a volume that is empty at every start.
+const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
+
+/// The host's directories for sockets, devices and the kernel's state.
+const NOT_ON_DISK: [&str; 5] = ["/run", "/var/run", "/dev", "/proc", "/sys"];
 
 /// The length of the random name that Docker gives an anonymous volume. Compose mounts such a volume
 /// by that name when it recreates a container.
 const ANONYMOUS_NAME_LEN: usize = 64;
 
-/// Timeout for inspecting an image. A plugin call has time for several such requests.
-const IMAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a look at the bind mounts may take. A network file system can hang.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A container's mounts that may hold its data.
+/// A container's writable mounts that may hold its data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DataMounts {
     volumes: Vec<String>,
-    /// The source and the destination of each bind mount.
-    binds: Vec<(String, PathBuf)>,
+    /// The sources of the bind mounts.
+    binds: Vec<PathBuf>,
 }
 
 impl DataMounts {
     /// Finds the mounts in a container's stored configuration. `root` is Docker's data root.
     pub(super) fn of_config(stored: &ContainerConfig, root: &Path) -> Self {
         let mut mounts = Self::default();
-        for (destination, mount) in &stored.mount_points {
-            if !mount.is_writable {
-                continue;
-            }
-
-            if mount.kind == "bind" && is_in_volume(destination, stored.config.volumes.keys()) {
-                let source = mount.source.clone();
-                mounts.binds.push((source, destination.clone()));
-            } else if mount.driver == "local"
-                && !is_volatile(destination)
-                && is_own_volume(&mount.name, root)
-            {
+        for mount in stored.mount_points.values().filter(|one| one.is_writable) {
+            let source = PathBuf::from(&mount.source);
+            if mount.kind == "bind" && !NOT_ON_DISK.iter().any(|one| source.starts_with(one)) {
+                mounts.binds.push(source);
+            } else if mount.driver == "local" && is_own_volume(&mount.name, root) {
                 mounts.volumes.push(mount.name.clone());
             }
         }
         mounts
     }
 
-    /// Says where the data is, as in `volume shop_data`. Returns `None` if there is none.
-    pub async fn describe(&self, engine: &Engine, image: &ContainerImage) -> Option<String> {
-        if !self.volumes.is_empty() {
-            return Some(format!("volume {}", short_list(&self.volumes)));
-        }
+    /// Says where the data is, as in `volume shop_data` and `directory /srv/shop`. Returns `None` if a
+    /// file system does not respond.
+    pub async fn describe(&self) -> Option<BTreeSet<String>> {
+        let mut data = BTreeSet::from_iter(self.volumes.iter().map(|one| format!("volume {one}")));
         if self.binds.is_empty() {
-            return None;
+            return Some(data);
         }
 
-        // Some clients declare every bind mount as a volume of the container.
-        let declared = declared_by(engine, image).await;
-        let mut binds = self.binds.iter();
-        let (source, _) =
-            binds.find(|(_, path)| declared.as_ref().is_none_or(|all| is_in_volume(path, all)))?;
-        Some(format!("directory {source}"))
+        let mut binds = self.binds.clone();
+        let own = blocking(move || {
+            let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+            binds.retain(|source| is_own_directory(source, &mountinfo));
+            binds
+        });
+        let own = timeout(TIMEOUT, own).await.ok()?;
+        data.extend(own.iter().map(|one| format!("directory {}", one.display())));
+        Some(data)
     }
 }
 
-/// Returns whether a bind mount is at one of the `declared` paths, or is a directory below one, such
-/// as PostgreSQL's `PGDATA`. A configuration file or a socket is no data.
-fn is_in_volume<'a>(path: &Path, declared: impl IntoIterator<Item = &'a PathBuf>) -> bool {
-    // The name of a directory can be a version, such as `9.6`.
-    let extension = path.extension().unwrap_or_default().as_encoded_bytes();
-    let may_be_data = extension.iter().all(u8::is_ascii_digit) && !is_volatile(path);
-    let mut declared = declared.into_iter();
-    declared.any(|volume| path == volume || (may_be_data && path.starts_with(volume)))
-}
+/// Returns whether a path is a directory on none of the [`SHARED`] file systems in `mountinfo`
+/// (proc(5)). In doubt it is.
+fn is_own_directory(path: &Path, mountinfo: &str) -> bool {
+    let Ok(metadata) = fs::metadata(path) else {
+        return true;
+    };
 
-fn is_volatile(path: &Path) -> bool {
-    VOLATILE.iter().any(|one| path.starts_with(one))
+    let device = format!("{}:{}", major(metadata.dev()), minor(metadata.dev()));
+    let mut mounts = mountinfo.lines();
+    let mount = mounts.find(|line| line.split(' ').nth(2) == Some(&device));
+    let kind = mount.and_then(|line| line.split_once(" - ")?.1.split(' ').next());
+    metadata.is_dir() && kind.is_none_or(|kind| !SHARED.contains(&kind))
 }
 
 fn is_own_volume(name: &str, root: &Path) -> bool {
@@ -107,82 +111,62 @@ fn is_own_volume(name: &str, root: &Path) -> bool {
     // Only a volume with options has this file (moby, `volume/local`).
     let options = fs::read(root.join("volumes").join(name).join("opts.json")).unwrap_or_default();
     let options: Value = serde_json::from_slice(&options).unwrap_or_default();
-    !NOT_OWN.iter().any(|kind| options["MountType"] == *kind)
-}
-
-/// Returns the volumes that an image declares, or `None` if Docker cannot tell.
-async fn declared_by(engine: &Engine, image: &ContainerImage) -> Option<Vec<PathBuf>> {
-    let engine = engine.clone().with_timeout(IMAGE_TIMEOUT);
-    let platform = image
-        .manifest
-        .as_ref()
-        .and_then(|one| one.platform.as_ref());
-    match engine.image(&image.id, platform).await {
-        Ok(image) if image.os.is_empty() => None,
-        Ok(image) => Some(
-            image
-                .config
-                .volumes
-                .into_keys()
-                .map(PathBuf::from)
-                .collect(),
-        ),
-        Err(error) => {
-            debug!(%error, image = image.name, "failed to read the volumes of an image");
-            None
-        }
-    }
+    let mut foreign = SHARED.iter().chain(&IN_MEMORY);
+    !foreign.any(|kind| options["MountType"] == *kind)
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use weave_docker::testing::FakeEngine;
 
     use super::*;
 
     #[tokio::test]
-    async fn only_writable_storage_on_this_host_is_data() {
+    async fn data_is_what_a_container_can_write_to_on_its_hosts_disk() {
         let root = tempfile::tempdir().unwrap();
-        for (name, kind) in [("remote", "nfs"), ("disk", "ext4")] {
+        for (name, kind) in [("remote", "nfs"), ("memory", "tmpfs"), ("disk", "ext4")] {
             let directory = root.path().join("volumes").join(name);
             fs::create_dir_all(&directory).unwrap();
             let options = json!({"MountType": kind}).to_string();
             fs::write(directory.join("opts.json"), options).unwrap();
         }
-        let described = json!({"Os": "linux", "Config": {"Volumes": {"/data/": {}}}}).to_string();
-        let fake = FakeEngine::start(Some("1.41"), [("/images/db/json", described)]);
-        let image = ContainerImage {
-            id: "db".to_owned(),
-            ..ContainerImage::default()
-        };
+        let directory = root.path().join("volumes");
+        let file = directory.join("disk/opts.json");
 
         let volume = |name: &str, driver: &str, is_writable: bool| json!({"Type": "volume", "Name": name, "Driver": driver, "RW": is_writable});
-        let bind = |is_writable: bool| json!({"Type": "bind", "Source": "/srv", "RW": is_writable});
-        for (path, mount, expected) in [
-            ("/any", volume("own", "local", true), Some("volume own")),
-            ("/any", volume("disk", "local", true), Some("volume disk")),
-            ("/data", volume("own", "local", false), None),
-            ("/data", volume("own", "rexray", true), None),
-            ("/data", volume("remote", "local", true), None),
-            ("/data", volume(&"0f".repeat(32), "local", true), None),
-            ("/data", bind(true), Some("directory /srv")),
-            ("/data/pgdata", bind(true), Some("directory /srv")),
-            ("/data/9.6", bind(true), Some("directory /srv")),
-            ("/run/php", volume("sockets", "local", true), None),
-            ("/data/server.conf", bind(true), None),
-            ("/data", bind(false), None),
-            ("/any", bind(true), None),
-            ("/by-client", bind(true), None),
+        let bind = |source: &Path, is_writable: bool| json!({"Type": "bind", "Source": source, "RW": is_writable});
+        for (mount, is_data) in [
+            (volume("own", "local", true), true),
+            (volume("disk", "local", true), true),
+            (volume("own", "local", false), false),
+            (volume("own", "rexray", true), false),
+            (volume("remote", "local", true), false),
+            (volume("memory", "local", true), false),
+            (volume(&"0f".repeat(32), "local", true), false),
+            (bind(&directory, true), true),
+            (bind(&directory.join("not-created-yet"), true), true),
+            (bind(&directory, false), false),
+            (bind(&file, true), false),
+            (bind(Path::new("/var/run/postgresql"), true), false),
+            (bind(Path::new("/dev/dri"), true), false),
+            (json!({"Type": "tmpfs", "RW": true}), false),
         ] {
-            let config = json!({
-                "Config": {"Volumes": {"/data/": {}, "/by-client": {}}},
-                "MountPoints": {path: mount},
-            });
-            let stored = serde_json::from_value(config.clone()).unwrap();
-            let mounts = DataMounts::of_config(&stored, root.path());
-            let data = mounts.describe(&fake.engine(), &image).await;
-            assert_eq!(data.as_deref(), expected, "{config}");
+            let stored = json!({"MountPoints": {"/any": mount}});
+            let mounts =
+                DataMounts::of_config(&serde_json::from_value(stored).unwrap(), root.path());
+            let data = mounts.describe().await.unwrap();
+            assert_eq!(!data.is_empty(), is_data, "{mount}");
+        }
+    }
+
+    #[test]
+    fn a_directory_on_a_network_file_system_is_no_data() {
+        let directory = tempfile::tempdir().unwrap();
+        let device = directory.path().metadata().unwrap().dev();
+        for (kind, is_own) in [("ext4", true), ("nfs4", false), ("fuse.mergerfs", true)] {
+            let (major, minor) = (major(device), minor(device));
+            let line = format!("36 35 {major}:{minor} / /mnt rw shared:1 - {kind} source rw");
+            assert_eq!(is_own_directory(directory.path(), &line), is_own, "{kind}");
         }
     }
 }

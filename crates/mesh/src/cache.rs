@@ -18,6 +18,7 @@ use weave_common::types::PeerId;
 use super::gossip::message::{Delta, Message, Position};
 use super::gossip::replica::Replica;
 use super::session::handshake::PROTOCOL;
+use super::{Kind, Records};
 
 /// Batching delay for writes, since changes tend to arrive in bursts. It is short because changes
 /// that are unwritten when the daemon is killed are missing until a session is re-established.
@@ -218,6 +219,26 @@ pub(super) fn read(dir: &Path) -> Vec<Delta> {
         }
     }
     deltas
+}
+
+/// Returns the records of one kind that the daemon with the identity `own` has cached below `root`, by
+/// their owner. They are not verified.
+pub fn cached_records(root: &Path, own: PeerId, kind: Kind) -> BTreeMap<PeerId, Records> {
+    let mut entries = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for delta in read(&directory(root, own)) {
+        let of_kind = delta.entries.into_iter().filter(|one| one.key.kind == kind);
+        let values = of_kind.map(|entry| (entry.key.id, entry.value));
+        entries.entry(delta.owner).or_default().extend(values);
+    }
+
+    let mut records = BTreeMap::new();
+    for (owner, values) in entries {
+        let live = values
+            .into_iter()
+            .filter_map(|(id, value)| Some((id, value?)));
+        records.insert(owner, live.collect());
+    }
+    records
 }
 
 /// Decodes the deltas of one file, up to the first that is truncated or malformed.

@@ -35,10 +35,27 @@ pub fn encode<T: Serialize + ?Sized>(format: u8, value: &T) -> Bytes {
 ///
 /// Fails if the value has a different format version or is malformed.
 pub fn decode<'a, T: Deserialize<'a>>(format: u8, value: &'a [u8]) -> Result<T, FormatError> {
+    postcard::from_bytes(payload(format, value)?).map_err(FormatError::Malformed)
+}
+
+/// Like [`decode`], for a value to which a later version has appended the fields of `U`. Those are
+/// `None` in the value of an earlier version.
+///
+/// # Errors
+///
+/// Fails if the value has a different format version or its first part is malformed.
+pub fn decode_extended<'a, T: Deserialize<'a>, U: Deserialize<'a>>(
+    format: u8,
+    value: &'a [u8],
+) -> Result<(T, Option<U>), FormatError> {
+    let taken = postcard::take_from_bytes(payload(format, value)?);
+    let (first, rest) = taken.map_err(FormatError::Malformed)?;
+    Ok((first, postcard::from_bytes(rest).ok()))
+}
+
+fn payload(format: u8, value: &[u8]) -> Result<&[u8], FormatError> {
     match value.split_first() {
-        Some((got, rest)) if *got == format => {
-            postcard::from_bytes(rest).map_err(FormatError::Malformed)
-        }
+        Some((got, rest)) if *got == format => Ok(rest),
         other => Err(FormatError::Unknown {
             expected: format,
             got: other.map(|(got, _)| *got),

@@ -61,7 +61,7 @@ use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 
 pub use self::availability::Availability;
-pub use self::cache::CacheWrite;
+pub use self::cache::{CacheWrite, cached_records};
 pub use self::config::MeshConfig;
 pub use self::events::MeshEvents;
 pub use self::handle::Mesh;
@@ -147,7 +147,7 @@ impl Kind {
     pub const SWARM_NETWORK: Self = Self(29);
     /// The claims of swarm services to fixed addresses. Published by managers.
     pub const FIXED: Self = Self(30);
-    /// The names that lead to data on the peer, and the claims that have lost to newer ones.
+    /// The owners of the names that lead to data, and the peer's containers that stand by.
     pub const CLAIM: Self = Self(32);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.

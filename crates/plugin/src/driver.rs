@@ -303,12 +303,12 @@ impl Drivers {
         Ok(gateways)
     }
 
-    /// Refuses a new container if one of its names leads to data on another host.
+    /// Refuses a new container that expects clients, if another host has its names.
     async fn admit_names(&self, id: Option<&str>, endpoint: &EndpointId) -> Result<(), CallError> {
         let joined = self.networks.joined().borrow().get(endpoint).cloned();
         if let (Some(owners), Some(joined)) = (&self.name_owners, joined) {
             owners
-                .admit(&self.engine, &self.workloads, id, endpoint, &joined)
+                .admit(&self.engine, &self.workloads, id, &joined)
                 .await?;
         }
         Ok(())

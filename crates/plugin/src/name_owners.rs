@@ -1,23 +1,25 @@
-//! Refuses a new container that holds data, if one of its names leads to data on another host.
+//! Refuses a new container that plainly expects clients, if another host has its names.
 //!
-//! Compose starts a local copy of everything in `depends_on`. Clients would be split between that
-//! empty database and the real one.
+//! Any other copy starts, and stands by.
 
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use thiserror::Error;
 use tracing::warn;
+use weave_catalog::{CATALOG, Prefixes};
+use weave_common::labels::ContainerLabels;
 use weave_common::labels::keys::REPLICAS;
-use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels};
 use weave_common::lookup::short_id;
-use weave_common::types::{DnsName, EndpointId, NetworkId, ParseError, parse_bool};
-use weave_dns::{DataHolder, Dns, NewContainer};
+use weave_common::types::{DnsName, NetworkId, ParseError, parse_bool};
+use weave_dns::{Dns, Duty, NameTaken, NewContainer, Owner, Profile};
 use weave_docker::engine::{Engine, EngineError};
+use weave_gateway::{PUBLISH, is_one_off};
 use weave_labels::container_files::{ContainerFiles, StoredContainer};
 use weave_labels::workloads::Workloads;
 use weave_mesh::Mesh;
 use weave_network::Joined;
+use weave_policy::Identity;
 
 /// Timeout for each request to Docker. A plugin call has time for several.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,93 +36,124 @@ pub struct NameOwners {
 /// The reason why a new container must not start.
 #[derive(Debug, Error)]
 pub enum OwnerError {
-    /// Another host serves one of its names.
-    #[error(
-        "the name {name} already leads to {owner} on {host}, so container {container} ({data}) \
-         would split its clients between two sets of data; {remedy}; if they are replicas, give \
-         each the label {REPLICAS}=true"
-    )]
+    /// It would stand by.
+    #[error("{target} would get no clients, because the name {name} {owner}; {remedy}")]
     Taken {
-        /// The name.
+        /// The new container's service or name.
+        target: String,
+        /// The name that it would not get.
         name: String,
-        /// The other container, with its data.
-        owner: Box<str>,
-        /// The nickname of its host.
-        host: String,
-        /// The new container's name.
-        container: String,
-        /// Where the new container's data is.
-        data: Box<str>,
-        /// What to do unless they are replicas.
-        remedy: &'static str,
+        /// Who has that, as in `belongs to container db (volume data) on host1`.
+        owner: String,
+        /// The choices, with the safe one first.
+        remedy: String,
     },
     /// The label is neither true nor false.
     #[error("label {REPLICAS}: {0}")]
     Label(#[from] ParseError),
-    /// Docker has not described the container's image or network.
-    #[error("cannot check the container's names, because querying Docker failed: {0}; try again")]
-    Engine(#[from] EngineError),
 }
 
 impl NameOwners {
-    /// Checks and reserves the names that a joining container has on one network. Its `id` is looked
-    /// up if it is unknown.
+    /// Checks the names that a joining container has on one network. Its `id` is looked up if it is
+    /// unknown.
     pub(super) async fn admit(
         &self,
         engine: &Engine,
         workloads: &Workloads,
         id: Option<&str>,
-        endpoint: &EndpointId,
         joined: &Joined,
     ) -> Result<(), OwnerError> {
         let Some(stored) = new_container(workloads.files(), id, &joined.sandbox).await else {
             return Ok(());
         };
-
-        let mut labels = stored.labels.clone();
         if let Some(value) = stored.labels.any(REPLICAS) {
             parse_bool(value)?;
-            labels = workloads.resolve(&stored.labels, &stored.image).await?;
         }
-        let holder = data_holder(engine, &stored, &labels).await;
-        let Some(holder) = holder.filter(|_| joined.resolves_names) else {
+        if !joined.resolves_names || stored.labels.is_task(&stored.name) {
             return Ok(());
+        }
+
+        // If Docker does not respond, the container starts, and stands by if it must.
+        let engine = engine.clone().with_timeout(REQUEST_TIMEOUT);
+        let Ok(new) = self.describe(&engine, workloads, &stored, joined).await else {
+            return Ok(());
+        };
+        let admission = self.dns.admit(&new);
+        admission.map_err(|taken| self.refusal(&new, taken))
+    }
+
+    async fn describe(
+        &self,
+        engine: &Engine,
+        workloads: &Workloads,
+        stored: &StoredContainer,
+        joined: &Joined,
+    ) -> Result<NewContainer, EngineError> {
+        let labels = workloads.resolve(&stored.labels, &stored.image).await?;
+        let mut new = NewContainer {
+            name: stored.name.clone(),
+            aliases: Vec::from_iter(stored.aliases.values().flatten().cloned()),
+            segment: joined.segment.clone(),
+            profile: profile(&stored.name, &labels, Some(stored)).await,
+            is_advertised: labels.own(PUBLISH).is_some(),
         };
 
         // A hostname with dots outside the domain resolves only on its own host, and the default is
         // unique.
-        let id = stored.image.container.clone();
-        let mut aliases = aliases_on(engine, &stored, &joined.network).await?;
         let is_in_domain = |name: DnsName| self.dns.qualify(&name).is_ok_and(|full| full == name);
         let is_shared =
             !stored.hostname.contains('.') || stored.hostname.parse().is_ok_and(is_in_domain);
-        if is_shared && stored.hostname != short_id(&id) {
-            aliases.push(stored.hostname.clone());
-        }
+        let is_default = stored.hostname == short_id(&stored.image.container);
+        let hostname = (is_shared && !is_default).then(|| stored.hostname.clone());
+        new.aliases.extend(hostname.clone());
 
-        let data = holder.data.clone();
-        let admission = self.dns.admit(NewContainer {
-            id,
-            name: stored.name.clone(),
-            aliases,
-            endpoint: endpoint.clone(),
-            segment: joined.segment.clone(),
-            holder,
-        });
-        admission.map_err(|taken| OwnerError::Taken {
+        // Most containers have no rival, and need not wait for the network's definition.
+        if self.dns.is_contested(&new) {
+            let network = engine.network(joined.network.as_str()).await?;
+            new.aliases = aliases_on(stored, &network.name, &joined.network);
+            new.aliases.extend(hostname);
+
+            let prefixes = network.options.get(CATALOG);
+            let prefixes = prefixes.and_then(|text| text.parse::<Prefixes>().ok());
+            let is_listed = |key: &String| prefixes.as_ref().is_some_and(|all| all.matches(key));
+            new.is_advertised |= labels.keys().any(is_listed);
+        }
+        new.is_advertised &= new.profile.duty != Duty::OneOff;
+        Ok(new)
+    }
+
+    fn refusal(&self, new: &NewContainer, taken: NameTaken) -> OwnerError {
+        let nicknames = self.mesh.status().nicknames();
+        let mut owner = "other data".to_owned();
+        if let Some(Owner { host, holder, .. }) = taken.owner {
+            let place = host.map(|host| format!(" on {}", nicknames.unique(host)));
+            owner = holder + &place.unwrap_or_default();
+        }
+        let (owner, keep) = if taken.is_served {
+            (format!("belongs to {owner}"), "leave")
+        } else {
+            let owner = format!("last led to {owner}, which is not running or not reachable");
+            (owner, "start it again, and leave")
+        };
+
+        let target = new.profile.service.as_ref().unwrap_or(&new.name).clone();
+        let here = nicknames.argument(self.mesh.id());
+        let remedy = if new.profile.duty == Duty::Replica {
+            "to share the name, first recreate that container with the same label".to_owned()
+        } else {
+            format!(
+                "to use that one, {keep} this one out (in Compose, with `--no-deps` or `scale: 0`); \
+                 if this host has the data that clients should get, run `weave dns-add \
+                 {target}@{here}`, and try again; if they are replicas, give each the label \
+                 {REPLICAS}=true"
+            )
+        };
+        OwnerError::Taken {
+            target,
             name: taken.name,
-            owner: taken.owner.into(),
-            host: self.mesh.status().nicknames().unique(taken.host),
-            container: stored.name,
-            data: data.into(),
-            remedy: if taken.is_reachable {
-                "to use that one, leave this one out (in Compose, with `scale: 0` or `--no-deps`); \
-                 to replace it, stop it first; if they are unrelated, rename one, or \
-                 give it another network"
-            } else {
-                "that host has just become unreachable, so to replace it, try again in 30 seconds"
-            },
-        })
+            owner,
+            remedy,
+        }
     }
 }
 
@@ -138,55 +171,60 @@ async fn new_container(
         Ok(stored) => Some(stored).filter(|stored| !stored.state.has_started()),
         // It may have started before, and must then not be refused.
         Err(error) => {
-            warn!(%error, "cannot tell whether the container holds data");
+            warn!(%error, "cannot tell whether the container is a copy");
             None
         }
     }
 }
 
-/// Describes a container that holds data and is not a swarm task. `labels` are its resolved ones.
-pub async fn data_holder(
-    engine: &Engine,
-    stored: &StoredContainer,
+/// Returns the profile of the container `name`, given its resolved `labels` and, if they are
+/// readable, its files.
+pub async fn profile(
+    name: &str,
     labels: &ContainerLabels,
-) -> Option<DataHolder> {
-    if labels.is_task(&stored.name) {
-        return None;
-    }
-    let data = stored.mounts.describe(engine, &stored.image).await?;
-
-    // A replica must not lose its names because its image has been removed.
-    let replicas = if labels.is_image_known() {
-        labels.own(REPLICAS)
+    stored: Option<&StoredContainer>,
+) -> Profile {
+    // A container must not lose its names because its image has been removed.
+    let assumed = labels.assume_own();
+    let labels = if labels.is_image_known() {
+        labels
     } else {
-        labels.any(REPLICAS)
+        &assumed
     };
-    let service = labels.any(COMPOSE_PROJECT).zip(labels.any(COMPOSE_SERVICE));
-    let service = service.filter(|_| stored.networks.len() > 1);
-    Some(DataHolder {
-        data,
-        created: stored.created.0.unwrap_or(UNIX_EPOCH),
-        is_replica: replicas.map(parse_bool) == Some(Ok(true)),
-        service: service.map(|(project, service)| (project.to_owned(), service.to_owned())),
-    })
+
+    let identity = Identity::new(name, labels);
+    let mut profile = Profile {
+        service: identity.service.is_some().then(|| identity.to_string()),
+        hostname: stored.map(|one| one.hostname.clone()).unwrap_or_default(),
+        duty: Duty::Unknown,
+        ..Profile::default()
+    };
+    if labels.is_task(name) {
+        profile.duty = Duty::Task;
+    } else if is_one_off(&identity, labels) {
+        profile.duty = Duty::OneOff;
+    } else if let Some(stored) = stored
+        && let Some(data) = stored.mounts.describe().await
+    {
+        let is_replica = labels.own(REPLICAS).map(parse_bool) == Some(Ok(true));
+        profile.data = data;
+        profile.duty = if is_replica {
+            Duty::Replica
+        } else {
+            Duty::Ordinary
+        };
+    }
+    profile
 }
 
 /// Returns the aliases of a new container on a network, which it knows by a name or by part of an ID.
-async fn aliases_on(
-    engine: &Engine,
-    stored: &StoredContainer,
-    network: &NetworkId,
-) -> Result<Vec<String>, EngineError> {
-    if stored.networks.len() == 1 || stored.aliases.is_empty() {
-        return Ok(stored.aliases.values().flatten().cloned().collect());
-    }
-
-    let engine = engine.clone().with_timeout(REQUEST_TIMEOUT);
-    let mut key = engine.network(network.as_str()).await?.name;
-    if !stored.networks.contains_key(&key) {
-        let mut keys = stored.networks.keys();
-        let prefix = keys.find(|key| network.as_str().starts_with(key.as_str()));
-        key = prefix.cloned().unwrap_or(key);
-    }
-    Ok(stored.aliases.get(&key).cloned().unwrap_or_default())
+fn aliases_on(stored: &StoredContainer, name: &str, id: &NetworkId) -> Vec<String> {
+    let mut keys = stored.networks.keys().map(String::as_str);
+    let key = if stored.networks.contains_key(name) {
+        Some(name)
+    } else {
+        keys.find(|key| id.as_str().starts_with(key))
+    };
+    let aliases = key.and_then(|key| stored.aliases.get(key));
+    aliases.cloned().unwrap_or_default()
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use weave_attach::ATTACHMENTS_DOCUMENT;
 use weave_common::paths::Paths;
 use weave_common::store::{Discard, Document, Store};
-use weave_dns::{CLAIMS_DOCUMENT, NAMES_DOCUMENT};
+use weave_dns::NAMES_DOCUMENT;
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
@@ -56,9 +56,15 @@ pub(in crate::cli) async fn change(
 ) -> Result<CommandOutcome, CommandError> {
     let before = affected_state(command, paths, client).await;
     let response = client.command(command).await?;
-    terminal::print(&format_response(command, &response))?;
-
     let mut outcome = CommandOutcome::unchanged();
+
+    // These commands respond with the names that have changed their owner.
+    if matches!(command, Command::DnsAdd(_) | Command::DnsRemove(_)) && !response.is_empty() {
+        response.into_iter().for_each(|change| outcome.add(change));
+        return Ok(outcome);
+    }
+
+    terminal::print(&format_response(command, &response))?;
     if let Some(change) = describe(command)
         && affected_state(command, paths, client).await != before
     {
@@ -99,14 +105,7 @@ async fn affected_state(command: &Command, paths: &Paths, client: &Client) -> Op
     let state = match command {
         Command::Connect { .. } | Command::Forget { .. } => stored(TARGETS_DOCUMENT),
         Command::Attachments(_) => stored(ATTACHMENTS_DOCUMENT),
-        // Adding a name again takes it back from another host.
-        Command::DnsAdd(_) => json!([
-            stored(NAMES_DOCUMENT),
-            stored(CLAIMS_DOCUMENT)["defeats"]
-                .as_array()
-                .map_or(0, Vec::len)
-        ]),
-        Command::DnsRemove(_) => stored(NAMES_DOCUMENT),
+        Command::DnsAdd(_) | Command::DnsRemove(_) => stored(NAMES_DOCUMENT),
         Command::Toggle { .. } => stored(TOGGLES_DOCUMENT),
         Command::Ipam(
             AddressCommand::Allocate { container, .. }

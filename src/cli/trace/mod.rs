@@ -16,10 +16,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use futures_util::future::join_all;
-use weave_common::lookup::{Ambiguous, could_be_prefix};
+use weave_common::lookup::{self, Ambiguous, could_be_prefix};
 use weave_common::nicknames::short_list;
 use weave_common::paths::Paths;
 use weave_common::types::{DnsName, HOST, PeerId};
+use weave_dns::DnsStatus;
 use weave_docker::engine::{ContainerDetail, Engine};
 use weave_gateway::{Explanation, Probe};
 use weave_health::ServiceHost;
@@ -209,8 +210,8 @@ impl<'a> Tracer<'a> {
             return Ok(found([(address, None)].into()));
         }
 
-        // `PROJECT/SERVICE` and container IDs are not DNS names, so skip the source's resolver.
-        if host.contains('/') || self.is_container_id(host).await? {
+        // `PROJECT/SERVICE`, `NAME@HOST` and container IDs are not DNS names, so skip the source's resolver.
+        if host.contains(['/', '@']) || self.is_container_id(host).await? {
             let addresses = self.look_up_container(host).await?;
             let text = format!("{host} has {}", list(addresses.keys()));
             print_step(StepOutcome::Passed, "name", &text)?;
@@ -326,7 +327,7 @@ impl<'a> Tracer<'a> {
             }
         }
         if hosts.is_empty() {
-            return Ok(());
+            return self.check_standby(name, dns);
         }
 
         let hosts = short_list(hosts);
@@ -334,6 +335,22 @@ impl<'a> Tracer<'a> {
         print_step(StepOutcome::Failed, "name", &text)?;
         Err(CommandError::Unreachable(format!(
             "{name} is only on unreachable hosts: {hosts}; see `weave status hosts`"
+        )))
+    }
+
+    /// Fails if a name does not resolve because only a copy runs, which stands by.
+    fn check_standby(&self, name: &str, dns: &DnsStatus) -> Result<(), CommandError> {
+        let mut standbys = dns.standbys.iter().filter(|one| !one.is_served);
+        let Some(standby) = standbys.find(|one| one.names.iter().any(|own| own == name)) else {
+            return Ok(());
+        };
+
+        let host = self.report.nicknames().unique(standby.peer);
+        let text = format!("{name} does not resolve, because its owner cannot serve it");
+        print_step(StepOutcome::Failed, "name", &text)?;
+        Err(CommandError::Unreachable(format!(
+            "{} on {host} only stands by for {name}; see `weave status`",
+            standby.service
         )))
     }
 
@@ -456,7 +473,7 @@ impl<'a> Tracer<'a> {
 
     /// Returns the addresses of the container or service that `name` refers to.
     async fn look_up_container(&self, name: &str) -> Result<Addresses<'a>, CommandError> {
-        let mut candidates = self.candidates(name).await?;
+        let mut candidates = self.targets(name).await?;
 
         // Prefer the candidates that share a network with the source.
         let is_near = |endpoint: &&EndpointStatus| self.source_on(endpoint).is_some();
@@ -483,6 +500,40 @@ impl<'a> Tracer<'a> {
             return Err(self.not_found(name));
         }
         Ok(addresses)
+    }
+
+    /// Like [`candidates`](Self::candidates), for a name that may be followed by `@HOST`. Without that, a
+    /// copy that stands by is meant only if nothing else runs.
+    async fn targets(&self, text: &str) -> Result<Candidates<'a>, CommandError> {
+        let (name, host) = text.split_once('@').unzip();
+        let mut candidates = self.candidates(name.unwrap_or(text)).await?;
+
+        let nicknames = self.report.nicknames();
+        let is_meant = |endpoint: &&EndpointStatus| match (host, self.host_of(endpoint)) {
+            (Some(host), Some(peer)) => {
+                lookup::compare(host, &peer.to_string(), &nicknames.get(peer)).is_some()
+            }
+            _ => !self.stands_by(endpoint),
+        };
+        if host.is_some() || candidates.values().flatten().any(is_meant) {
+            candidates.retain(|_, endpoints| {
+                endpoints.retain(is_meant);
+                !endpoints.is_empty()
+            });
+        }
+        Ok(candidates)
+    }
+
+    fn host_of(&self, endpoint: &EndpointStatus) -> Option<PeerId> {
+        let own = self.report.mesh.as_ref().map(|mesh| mesh.id);
+        endpoint.peer.or(own)
+    }
+
+    fn stands_by(&self, endpoint: &EndpointStatus) -> bool {
+        let name = endpoint.container.as_deref().unwrap_or_default();
+        let mut standbys = self.report.dns.iter().flat_map(|dns| &dns.standbys);
+        standbys
+            .any(|one| Some(one.peer) == self.host_of(endpoint) && one.containers.contains(name))
     }
 
     /// Returns the error for a name that none of the hosts that respond has.
@@ -700,7 +751,12 @@ impl<'a> Tracer<'a> {
             return Ok(Forecast::Open);
         }
 
-        let unready = self.unready_service(to).await?;
+        let mut unready = self.unready_service(to).await?;
+        if self.stands_by(to) {
+            unready = None;
+            let text = format!("{name} stands by, so its names lead elsewhere; see `weave status`");
+            print_step(StepOutcome::Warning, "container", &text)?;
+        }
         if let Some(service) = unready {
             let state = match service.crashing {
                 0 => "is paused, unhealthy or starting",

@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 use weave_common::labels::ContainerLabels;
-use weave_common::swarm::TaskState;
 use weave_common::task::blocking;
 use weave_docker::engine::dockerd;
 use weave_gateway::has_gateway_label;
@@ -245,10 +244,7 @@ fn labelled(daemon: &Subsystems) -> Vec<Labelled> {
         .map(|one| (one.id, one.restriction.allowlist.clone()))
         .collect();
     let mut labelled = Vec::new();
-    for local in locals
-        .values()
-        .filter(|one| one.state != TaskState::Stopping)
-    {
+    for local in locals.values().filter(|one| !one.stage.is_stopping()) {
         let container = &local.container;
         let Some(labels) = local.labels.as_ref().filter(|all| has_gateway_label(all)) else {
             continue;

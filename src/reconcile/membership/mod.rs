@@ -25,6 +25,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         daemon.docker.clone(),
         daemon.mesh.clone(),
         daemon.ipam.clone(),
+        daemon.dns.clone(),
         daemon.store.clone(),
         daemon.warnings.clone(),
     ));

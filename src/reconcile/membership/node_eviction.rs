@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use weave_common::store::Store;
 use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning, Warnings};
+use weave_dns::Dns;
 use weave_docker::mirror::Mirror;
 use weave_ipam::{Ipam, IpamError};
 use weave_mesh::{Candidate, Mesh, PeerStatus};
@@ -34,13 +35,15 @@ const SURVIVAL_TIME: Duration = Duration::from_secs(30);
 /// plugin. Gossip delivers the list of peers within seconds of connecting.
 const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Takes over the IP ranges of nodes that were removed from the swarm and are unreachable.
+/// Takes over the IP ranges of nodes that were removed from the swarm and are unreachable, and frees
+/// their names.
 ///
 /// Only managers can list nodes, so this has no effect on a worker.
 pub(super) async fn retire_nodes(
     docker: Mirror,
     mesh: Mesh,
     ipam: Ipam,
+    dns: Option<Dns>,
     store: Store,
     warnings: Warnings,
 ) {
@@ -89,6 +92,9 @@ pub(super) async fn retire_nodes(
                     Ok(()) => {
                         tracing::debug!(%peer, %node, "evicted a removed node");
                         mesh.forget(peer);
+                        if let Some(dns) = &dns {
+                            dns.free_host(peer);
+                        }
                         nodes.forget_removed(node);
                     }
                     Err(error) => failure = Some(eviction_warning(node, &error)),

@@ -1,9 +1,11 @@
 //! Finds the local tasks from which weaveDNS derives the names of swarm services.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use weave_common::stage::Stage;
 use weave_common::swarm::{ServiceId, TaskState};
-use weave_dns::{LocalTask, TaskEndpoint, TaskStage};
+use weave_dns::{LocalTask, Profile, TaskEndpoint};
 use weave_docker::mirror::{Container, Containers};
 use weave_docker::task_store::Task;
 use weave_network::JoinedEndpoints;
@@ -14,6 +16,7 @@ pub(super) fn tasks(
     containers: &Containers,
     joined: &JoinedEndpoints,
     assigned: &AssignedVips,
+    profiles: &BTreeMap<String, Profile>,
 ) -> Option<Vec<LocalTask>> {
     if !containers.knows_tasks() {
         return None;
@@ -21,11 +24,20 @@ pub(super) fn tasks(
 
     let mut tasks = Vec::new();
     for container in containers.running() {
-        let Some(task) = containers.task(container) else {
+        let (Some(task), Some(profile)) = (containers.task(container), profiles.get(&container.id))
+        else {
             continue;
         };
         let endpoints = endpoints(container, task, joined, assigned);
         if container.state == TaskState::Starting || endpoints.is_empty() {
+            continue;
+        }
+
+        // A task that outlives its Engine would keep the name of a removed service for ever.
+        let stage = containers.stage(container);
+        let had_vip = task.networks.values().any(|network| network.vip.is_some());
+        let current = assigned.get(&ServiceId(task.service_id.clone()));
+        if stage == Stage::Orphaned && had_vip && current.is_some_and(Vec::is_empty) {
             continue;
         }
 
@@ -34,24 +46,12 @@ pub(super) fn tasks(
             name: container.name.clone(),
             service_id: task.service_id.clone(),
             service: task.service.clone(),
-            stage: stage(containers, container),
+            identity: profile.service.clone(),
+            stage,
             endpoints,
         });
     }
     Some(tasks)
-}
-
-fn stage(containers: &Containers, container: &Container) -> TaskStage {
-    let still_serves = container.state.is_ready()
-        && !containers.is_warming_up(container)
-        && !containers.has_stop_signal(container);
-
-    match containers.state(container) {
-        TaskState::Ready => TaskStage::Ready,
-        TaskState::Starting | TaskState::Paused => TaskStage::Unready,
-        TaskState::Stopping if still_serves => TaskStage::Withdrawn,
-        TaskState::Stopping | TaskState::Unhealthy => TaskStage::Ending,
-    }
 }
 
 fn endpoints(

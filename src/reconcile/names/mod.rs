@@ -1,11 +1,13 @@
 //! Tasks that publish the containers' names, and that let containers resolve them.
 
-mod data_holders;
 mod dns_bridges;
 mod dns_gc;
 mod dns_names;
+mod dns_profiles;
 mod dns_sandboxes;
 mod dns_tasks;
+
+use std::sync::Arc;
 
 use tokio::task::JoinSet;
 use weave_dns::Dns;
@@ -14,29 +16,19 @@ use weave_gateway::Gateways;
 use crate::subsystems::Subsystems;
 
 /// Spawns the tasks.
-pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
+pub(super) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
     let Some(dns) = &daemon.dns else {
         return;
     };
     let has_server = daemon.settings.serves_names();
 
-    tasks.spawn(data_holders::watch(
-        daemon.locals.subscribe(),
-        daemon.networks.clone(),
-        daemon.files.clone(),
-        daemon.engine.clone(),
-        dns.clone(),
-    ));
     tasks.spawn(dns_gc::forget_containers(
         dns.clone(),
         daemon.engine.clone(),
+        daemon.docker.removals(),
     ));
     tasks.spawn(dns_names::watch(
-        daemon.docker.clone(),
-        daemon.networks.clone(),
-        daemon.attachments.endpoints(),
-        daemon.gateways.outside_addresses(),
-        daemon.services.assigned_vips(),
+        Arc::clone(daemon),
         dns_names::Names::new(daemon.settings.dns_domain.clone(), has_server),
         dns.clone(),
     ));

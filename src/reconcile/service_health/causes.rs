@@ -5,7 +5,7 @@
 
 /// Phrases of Docker's and swarm's errors, in lower case, each with its kind. The first that occurs
 /// counts, so those of the errors that quote arbitrary text come first.
-const KINDS: [(&str, &str); 22] = [
+const KINDS: [(&str, &str); 23] = [
     ("executable file not found", "executable file not found"),
     ("exec: ", "its command cannot be executed"),
     ("exec format error", "its command cannot be executed"),
@@ -29,6 +29,7 @@ const KINDS: [(&str, &str); 22] = [
     ("address already in use", "its address or port is in use"),
     ("no available ip", "its network has no free address"),
     ("no space left on device", "the disk is full"),
+    ("would get no clients", "its name belongs to other data"),
     (
         "works.weave.",
         "Weave Net has refused its labels or options",

@@ -9,10 +9,9 @@ use tokio::sync::{broadcast, watch};
 use tracing::debug;
 use weave_attach::AttachedEndpoints;
 use weave_common::labels::ContainerLabels;
-use weave_common::lookup::short_id;
+use weave_common::stage::Stage;
 use weave_common::store::{Discard, Document, Saved};
 use weave_common::suspects::{Grace, Suspects};
-use weave_common::swarm::TaskState;
 use weave_docker::engine::{EngineError, Timestamp};
 use weave_docker::mirror::{Container, Containers, Mirror, Query, Restarted};
 use weave_gateway::is_one_off;
@@ -23,6 +22,7 @@ use super::listeners::Listeners;
 use super::placement::{self, Replica};
 use super::stopped::{self, Stopped};
 use crate::reconcile::networks::connectivity::is_own;
+use crate::stages::Stages;
 use crate::subsystems::Subsystems;
 
 /// The reported faults by container ID. The next daemon reports them without a grace period, and
@@ -58,8 +58,7 @@ pub(super) struct LocalServices<'a> {
     listed_at: Option<Instant>,
 
     running: Containers,
-    /// The short IDs of the containers that have lost their name to another host.
-    replaced: watch::Receiver<BTreeSet<String>>,
+    stages: Stages,
     restarted: BTreeMap<String, Restarted>,
     stopped: Stopped,
     /// The IDs of the containers that own the `attached` endpoints.
@@ -88,7 +87,7 @@ impl<'a> LocalServices<'a> {
             changed_at: Instant::now(),
             listed_at: None,
             running: Containers::default(),
-            replaced: daemon.replaced_containers(),
+            stages: daemon.stages(),
             restarted: BTreeMap::new(),
             stopped: Stopped::default(),
             attached_ids: BTreeSet::new(),
@@ -214,7 +213,7 @@ impl<'a> LocalServices<'a> {
         let has_changed = self.docker.containers.borrow_and_update().has_changed()
             | self.docker.networks.borrow_and_update().has_changed()
             | self.attached.borrow_and_update().has_changed()
-            | self.replaced.borrow_and_update().has_changed();
+            | self.stages.refresh();
         if has_changed || restarted != self.restarted {
             self.changed_at = now;
         }
@@ -305,7 +304,7 @@ impl<'a> LocalServices<'a> {
     async fn replica(&mut self, id: &str) -> Result<Option<Replica>, EngineError> {
         let (running, restarted) = (self.running.get(id).cloned(), self.restarted.get(id));
         let (container, mut fault) = match (&running, self.stopped.failed.get(id), restarted) {
-            (Some(container), ..) if self.running.is_stopping(container) => return Ok(None),
+            (Some(container), ..) if self.stage(container).is_stopping() => return Ok(None),
             (Some(container), ..) => (Arc::clone(container), None),
             (None, Some((container, fault)), _) => (Arc::clone(container), Some(fault.clone())),
             (None, None, Some(restarted)) => (Arc::clone(&restarted.container), None),
@@ -329,10 +328,7 @@ impl<'a> LocalServices<'a> {
         let mut is_ready = false;
         if running.is_some() && fault.is_none() {
             fault = self.fault_while_running(&container, &labels).await;
-            is_ready = container.state.is_ready()
-                && !self.running.has_ended(&container)
-                && !self.has_lost_network(&container)
-                && !self.replaced.borrow().contains(short_id(&container.id));
+            is_ready = self.stage(&container).is_ready() && !self.has_lost_network(&container);
         }
         Ok(Some(Replica {
             networks: self.networks(&container, &identity),
@@ -341,6 +337,14 @@ impl<'a> LocalServices<'a> {
             is_ready,
             fault,
         }))
+    }
+
+    /// Returns the stage of a running container. The report does not wait for its examination.
+    fn stage(&self, container: &Container) -> Stage {
+        match self.stages.of(&self.running, container) {
+            Stage::Unexamined => self.running.stage(container),
+            stage => stage,
+        }
     }
 
     async fn fault_while_running(
@@ -358,14 +362,14 @@ impl<'a> LocalServices<'a> {
             return fault(FaultKind::LostNetwork, "");
         }
 
-        match container.state {
-            TaskState::Paused => fault(FaultKind::Paused, ""),
-            TaskState::Unhealthy => fault(FaultKind::Unhealthy, ""),
-            TaskState::Starting | TaskState::Stopping => None,
-            TaskState::Ready => {
+        match self.stage(container) {
+            Stage::Paused => fault(FaultKind::Paused, ""),
+            Stage::Unhealthy => fault(FaultKind::Unhealthy, ""),
+            Stage::Ready | Stage::WarmingUp => {
                 let port = self.listeners.closed_port(container, labels).await?;
                 fault(FaultKind::NotListening, &format!("port {port}"))
             }
+            _ => None,
         }
     }
 

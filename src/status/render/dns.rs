@@ -3,7 +3,12 @@
 use weave_dns::DnsStatus;
 
 use super::text::{Text, cell, counts, list, optional, yes_or_no};
+use super::{OVERVIEW_ROWS, Section, omitted};
 use crate::status::Report;
+
+pub(super) fn overview(report: &Report, text: &mut Text) {
+    standbys(report, OVERVIEW_ROWS, text);
+}
 
 pub(super) fn dns(report: &Report, text: &mut Text) {
     let Some(dns) = &report.dns else {
@@ -13,6 +18,7 @@ pub(super) fn dns(report: &Report, text: &mut Text) {
 
     server(dns, text);
     statistics(dns, text);
+    standbys(report, usize::MAX, text);
 
     text.start_table("NAME  ADDRESS  CONTAINER  SEGMENT  HOST  REACHABLE");
     let names = report.nicknames();
@@ -30,6 +36,27 @@ pub(super) fn dns(report: &Report, text: &mut Text) {
             yes_or_no(entry.reachable),
         ]);
     }
+}
+
+fn standbys(report: &Report, limit: usize, text: &mut Text) {
+    let Some(dns) = report.dns.as_ref().filter(|dns| !dns.standbys.is_empty()) else {
+        return;
+    };
+
+    let hosts = report.nicknames();
+    text.start_table("STANDING BY  FOR THE NAMES  OWNER");
+    for standby in dns.standbys.iter().take(limit) {
+        text.add_row([
+            cell(format!(
+                "{}@{}",
+                standby.service,
+                hosts.argument(standby.peer)
+            )),
+            cell(list(&standby.names)),
+            optional(standby.owner.map(|owner| hosts.unique(owner))),
+        ]);
+    }
+    omitted(dns.standbys.len(), limit, Section::Dns, text);
 }
 
 fn server(dns: &DnsStatus, text: &mut Text) {

@@ -124,6 +124,7 @@ pub(crate) fn overview(report: &Report, style: Style) -> String {
     let mut text = Text::new(style);
     warnings(report, &mut text);
     health::overview(report, &mut text);
+    dns::overview(report, &mut text);
     hosts::overview(report, &mut text);
     text.end_table();
 

@@ -36,10 +36,10 @@ remove_plugin 1
 assert_eq "$(findings 1)" "unchecked:$PLUGIN" findings
 PROGRAM=$OLD quietly launch 1
 
-scenario 'after a forced upgrade, the newer database has the name, and all containers run'
+scenario 'after a forced upgrade, the host that is upgraded first has the name, and all containers run'
 for number in 1 2; do upgrade_by_launch $number; done
-wait_for 20 prints "$(address 2 db weave)" lookup 1 client db
-wait_for 20 has_warning 1 name-lost 'container db'
+wait_for 20 prints "$(address 1 db weave)" lookup 1 client db
+wait_for 20 has_warning 1 name-lost 'container db (volume data) on host2'
 wait_for 20 has_warning 1 start-refused 'container mistyped'
 wait_for 20 prints shop listed 1
 assert_eq "$(d 1 ps -q | wc -l)" 5 'running containers'

@@ -1,6 +1,7 @@
 //! Makes the migration of a state file reversible, for a launch that has to be undone.
 //!
-//! A migration keeps the file as it found it, as `NAME.original`. `weave launch` discards the
+//! A migration keeps the file as it found it, as `NAME.original`, which is empty if there was none.
+//! `weave launch` discards the
 //! originals before it starts a daemon, so that any that it finds afterwards belong to that daemon.
 
 use std::path::{Path, PathBuf};
@@ -29,6 +30,22 @@ pub fn replace<T: Serialize, IfUnreadable>(
 ) -> Result<(), StoreError> {
     let path = store.path(document.name());
     keep_original(&path).map_err(io_error("keep the original of", &path))?;
+    document.save(store, content)
+}
+
+/// Saves a document in a raised format for the first time. An undo removes it again, because the
+/// earlier version would refuse it.
+///
+/// # Errors
+/// Fails if the disk is not writable.
+pub fn create<T: Serialize, IfUnreadable>(
+    store: &Store,
+    document: &Document<T, IfUnreadable>,
+    content: &T,
+) -> Result<(), StoreError> {
+    let original = store.path(document.name()).with_added_extension(EXTENSION);
+    store.create_dir()?;
+    fs::write(&original, "").map_err(io_error("write", &original))?;
     document.save(store, content)
 }
 
@@ -80,7 +97,11 @@ pub fn discard_originals(dir: &Path) -> io::Result<()> {
 /// Fails if the directory cannot be read or written.
 pub fn restore_originals(dir: &Path) -> io::Result<()> {
     for original in originals(dir)? {
-        fs::rename(&original, original.with_extension(""))?;
+        let path = original.with_extension("");
+        fs::rename(&original, &path)?;
+        if path.metadata()?.len() == 0 {
+            fs::remove_file(path)?;
+        }
     }
     Ok(())
 }

@@ -45,6 +45,7 @@ use crate::warnings::Warning;
 
 /// The documents whose format is not the first, with its number.
 const RAISED_FORMATS: &[(&str, u64)] = &[
+    ("name-owners", 2),
     #[cfg(test)]
     ("raised", 2),
 ];

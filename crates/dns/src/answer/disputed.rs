@@ -1,18 +1,18 @@
-//! Keeps Docker from answering with a container that has [lost its name](crate::claims).
+//! Keeps Docker from answering with a container that [stands by](crate::owners).
 //!
 //! Docker knows nothing of that, and would be asked whenever the name's owner is not running.
 
 use std::net::IpAddr;
+use std::time::Instant;
 
 use weave_common::types::SegmentId;
 
 use super::Zone;
 use crate::acl::Client;
-use crate::qualify;
+use crate::name::registered_name;
 use crate::sandbox::Sandbox;
-use crate::table::tree_key;
 
-/// The networks of a sandbox on which some container has lost a name.
+/// The networks of a sandbox on which Docker may know a container that must not have a name.
 #[derive(Debug, Default)]
 pub(super) struct Dispute {
     segments: Vec<SegmentId>,
@@ -34,13 +34,10 @@ impl Dispute {
 }
 
 impl Zone {
-    /// Returns the dispute about a name, a link, or either of them followed by a network.
-    pub(super) fn dispute(&self, query: &str, sandbox: &Sandbox) -> Dispute {
+    /// Returns the dispute about a name, a link, or either of them followed by a network. Notes that
+    /// a client uses the name.
+    pub(super) fn dispute(&self, query: &str, sandbox: &Sandbox, project: Option<&str>) -> Dispute {
         let mut dispute = Dispute::default();
-        if self.table.losers().is_empty() {
-            return dispute;
-        }
-
         for network in &sandbox.networks {
             // Docker reports no networks while it starts, which is when an old owner returns.
             let is_unnamed = network.name.is_none() && !sandbox.is_inspected;
@@ -54,16 +51,29 @@ impl Zone {
 
             for name in names {
                 let name = network.links.get(name).map_or(name, String::as_str);
-                let name = name.parse().ok();
-                let Some(name) = name.and_then(|name| qualify(&self.domain, &name).ok()) else {
+                let Some(qualified) = registered_name(name, &self.domain) else {
                     continue;
                 };
+                let (qualified, segment) = (qualified.as_str(), &network.segment);
 
-                let key = tree_key(name.as_str());
-                if self.table.losers().has_any(&key, &network.segment) {
-                    let owners = self.table.named(&key, Some(&network.segment), |_| false);
-                    dispute.owners.extend(owners.iter().map(|one| one.address));
-                    dispute.segments.push(network.segment.clone());
+                let claims = || {
+                    let all = self.table.register.at(qualified, Some(segment.as_str()));
+                    all.filter(|claim| !claim.is_free())
+                };
+                let is_withheld = self.owners.withholds(qualified, segment);
+                if is_withheld || claims().next().is_some() {
+                    let lookups = &self.table.claimed_lookups;
+                    lookups.note(qualified, segment.as_str(), Instant::now());
+                }
+
+                // On a swarm's network, Docker also knows the containers of other hosts.
+                let me = self.table.own();
+                if is_withheld
+                    || claims().any(|one| one.host != me || one.is_given() || segment.is_swarm())
+                {
+                    let owners = self.addresses_on(name, Some(segment), project);
+                    dispute.owners.extend(owners.addresses);
+                    dispute.segments.push(segment.clone());
                 }
             }
         }

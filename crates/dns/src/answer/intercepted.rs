@@ -2,7 +2,7 @@
 //!
 //! The responses are those that Docker would give if all containers were on one host (moby,
 //! `daemon/libnetwork/resolver.go` and `sandbox.go`), but they have the zone's short TTL, and
-//! `NAME.NETWORK` wins over an alias. Only names that exist are answered. Every other query is left
+//! `NAME.NETWORK` wins over an alias, and a container's own project over others. Only names that exist are answered. Every other query is left
 //! to Docker, including malformed ones.
 //!
 //! Whatever resolves without weaveDNS must resolve in the same way with it. Docker is therefore
@@ -27,6 +27,7 @@ use super::{
 };
 use crate::acl::Client;
 use crate::name::registered_name;
+use crate::record::Role;
 use crate::sandbox::{Sandbox, SandboxNetwork};
 use crate::table::{Entry, tree_key};
 
@@ -47,6 +48,23 @@ pub(crate) enum Interception {
     Hold(IpAddr),
     /// Drop the message, which is not a query.
     Ignore,
+}
+
+/// The result of a search for a name.
+#[derive(Debug, Default)]
+pub(super) struct Found {
+    pub(super) addresses: Vec<IpAddr>,
+    /// Whether the name belongs to the client's own project. It then leads to no other, even while it
+    /// has no address.
+    is_own: bool,
+    /// Whether the network is that project's too, and so precedes those of other drivers.
+    is_home: bool,
+}
+
+impl Found {
+    fn is_final(&self) -> bool {
+        self.is_own || !self.addresses.is_empty()
+    }
 }
 
 /// An intercepted query.
@@ -131,9 +149,11 @@ impl Zone {
         // A name in the weaveDNS domain gets the same response as from the host's weaveDNS server.
         if lookup == Some(Lookup::Name)
             && !sandbox.networks.is_empty()
-            && self
-                .table
-                .find(&scratch.key, client, &mut scratch.addresses)
+            && self.table.find(
+                &scratch.key,
+                (client, self.project_of(client)),
+                &mut scratch.addresses,
+            )
         {
             keep_family(&mut scratch.addresses, question.query_type);
             let result = super::LookupResult::Addresses;
@@ -181,19 +201,24 @@ impl Zone {
         // Try `NAME.NETWORK` first. Any container can choose an alias with dots, and must not be
         // able to shadow a name on another network.
         let mut is_contested = sandbox.other_names.may_contain(&name);
-        let mut addresses = self.search_qualified(&name, sandbox);
-        if addresses.is_empty() && !sandbox.networks.is_empty() {
-            addresses = self.search_unqualified(&name, sandbox);
+        let project = self.project_of(Client::Sandbox(sandbox));
+        let mut found = self.search_qualified(&name, sandbox, project);
+        if !found.is_final() && !sandbox.networks.is_empty() {
+            found = self.search_unqualified(&name, sandbox, project);
             is_contested |= splits(&name).any(|(name, _)| sandbox.other_names.may_contain(name));
         }
-        let dispute = self.dispute(&name, sandbox);
-        if addresses.is_empty() {
+
+        let dispute = self.dispute(&name, sandbox, project);
+        is_contested = (is_contested && !found.is_home) || found.addresses.is_empty();
+        if !found.is_final() {
             if !dispute.exists() {
                 return Interception::Pass(kind);
             }
-            addresses.clone_from(&dispute.owners);
-            is_contested = true;
+            found.addresses.clone_from(&dispute.owners);
         }
+        let Found {
+            addresses, is_own, ..
+        } = found;
 
         // If Docker has an address that we lack, it prefers another network, or knows of a container
         // or a task that we have not seen.
@@ -209,8 +234,16 @@ impl Zone {
                 let segments = self.segments_with(address, Client::Sandbox(sandbox));
                 !may_lack_some && segments.iter().any(SegmentId::is_swarm)
             };
+            let is_foreign = |address: IpAddr| {
+                let mut networks = sandbox.networks.iter();
+                let entry = networks.find_map(|on| self.table.with_address(address, &on.segment));
+                is_own && entry.is_some_and(|entry| entry.project() != project)
+            };
             let is_known = |ip: &IpAddr| {
-                addresses.contains(ip) || dispute.overrules(self, *ip, sandbox) || is_outdated(*ip)
+                addresses.contains(ip)
+                    || dispute.overrules(self, *ip, sandbox)
+                    || is_outdated(*ip)
+                    || is_foreign(*ip)
             };
             if !from_docker.iter().all(is_known) {
                 return Interception::Pass(kind);
@@ -232,22 +265,23 @@ impl Zone {
     }
 
     /// Returns the addresses of `name` if it has the form `NAME.NETWORK`.
-    fn search_qualified(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
+    fn search_qualified(&self, name: &str, sandbox: &Sandbox, project: Option<&str>) -> Found {
         for (name, network_name) in splits(name) {
             let networks = sandbox.networks.iter();
             let named = networks.filter(|network| network.is_called(network_name));
 
-            let mut addresses = self.search(name, named.clone());
+            let mut found = self.search(name, named.clone(), project);
             for network in named.filter(|network| network.segment.is_swarm()) {
-                addresses.extend(self.confirming_addresses(name, &network.segment));
+                let confirming = self.confirming_addresses(name, &network.segment);
+                found.addresses.extend(confirming);
             }
-            if !addresses.is_empty() {
-                addresses.sort_unstable();
-                addresses.dedup();
-                return addresses;
+            if found.is_final() {
+                found.addresses.sort_unstable();
+                found.addresses.dedup();
+                return found;
             }
         }
-        Vec::new()
+        Found::default()
     }
 
     /// Returns all addresses of the containers called `name`, which confirm their reverse names. On a
@@ -263,69 +297,85 @@ impl Zone {
     }
 
     /// Returns the addresses of `name` as a whole.
-    fn search_unqualified(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
-        let addresses = self.search(name, sandbox.networks.iter());
+    fn search_unqualified(&self, name: &str, sandbox: &Sandbox, project: Option<&str>) -> Found {
+        let found = self.search(name, sandbox.networks.iter(), project);
 
         // The names of `weave dns-add` belong to no segment. Match them only for a single label, so
         // that they cannot shadow external names.
-        if !addresses.is_empty() || name.contains('.') {
-            return addresses;
+        if found.is_final() || name.contains('.') {
+            return found;
         }
-        self.addresses_on(name, None)
+        self.addresses_on(name, None, project)
     }
 
-    /// Returns the addresses of `name` on the first of `networks` that has it.
+    /// Returns the addresses of `name` on the first of `networks` on which `project` has it, or else
+    /// on the first that has it at all.
     fn search<'a>(
         &self,
         name: &'a str,
         networks: impl Iterator<Item = &'a SandboxNetwork> + Clone,
-    ) -> Vec<IpAddr> {
+        project: Option<&str>,
+    ) -> Found {
         // The links of all networks come first, and a link hides a container of its name.
-        let linked = networks
-            .clone()
-            .filter_map(|network| Some((network.links.get(name)?.as_str(), network)));
-        let direct = networks
-            .filter(|network| !network.links.contains_key(name))
-            .map(|network| (name, network));
-
-        for (name, network) in linked.chain(direct) {
-            let addresses = self.addresses_on(name, Some(&network.segment));
-            if !addresses.is_empty() {
-                return addresses;
+        for network in networks.clone() {
+            if let Some(target) = network.links.get(name) {
+                let found = self.addresses_on(target, Some(&network.segment), project);
+                if !found.addresses.is_empty() {
+                    return found;
+                }
             }
         }
-        Vec::new()
+
+        let mut best = Found::default();
+        for network in networks.filter(|network| !network.links.contains_key(name)) {
+            let found = self.addresses_on(name, Some(&network.segment), project);
+            if !found.addresses.is_empty() && (found.is_own || project.is_none()) {
+                let is_home = project.is_some_and(|project| network.belongs_to(project));
+                return Found { is_home, ..found };
+            }
+            if found.is_own || !best.is_final() {
+                best = found;
+            }
+        }
+        best
     }
 
     /// Returns the addresses that have `name` as a container name, an alias, a hostname or an ID.
-    fn addresses_on(&self, name: &str, segment: Option<&SegmentId>) -> Vec<IpAddr> {
+    pub(super) fn addresses_on(
+        &self,
+        name: &str,
+        segment: Option<&SegmentId>,
+        project: Option<&str>,
+    ) -> Found {
         let Some(qualified) = registered_name(name, &self.domain) else {
-            return Vec::new();
+            return Found::default();
         };
+        let key = tree_key(qualified.as_str());
+        let (entries, is_own) = self.table.on_segment(&key, segment, project);
+
+        let mut addresses = Vec::new();
         if let Some(segment) = segment.filter(|segment| segment.is_swarm()) {
-            let key = tree_key(qualified.as_str());
-            let mut addresses = self.table.swarm_addresses(name, &key, segment);
-            addresses.sort_unstable();
-            addresses.dedup();
-            return addresses;
-        }
+            addresses = self.table.swarm_addresses(name, entries, segment);
+        } else {
+            let is_named = |entry: &Entry<'_>| is_of_container(entry, name);
+            let entries = self.table.named(&key, entries, is_named);
+            addresses.extend(entries.iter().map(|entry| entry.address));
 
-        let is_named = |entry: &Entry<'_>| is_of_container(entry, name);
-        let entries = self
-            .table
-            .named(&tree_key(qualified.as_str()), segment, is_named);
-
-        let mut addresses: Vec<_> = entries.iter().map(|entry| entry.address).collect();
-        if let Some(segment) = segment
-            && is_short_id(name)
-        {
-            let id = name.to_ascii_lowercase();
-            addresses.extend(self.table.addresses_of_container(&id, segment));
+            if let Some(segment) = segment
+                && is_short_id(name)
+            {
+                let id = name.to_ascii_lowercase();
+                addresses.extend(self.table.addresses_of_container(&id, segment));
+            }
         }
 
         addresses.sort_unstable();
         addresses.dedup();
-        addresses
+        Found {
+            addresses,
+            is_own,
+            is_home: false,
+        }
     }
 
     /// Returns `CONTAINER.NETWORK` for an address, or else one of its names in the domain.
@@ -333,6 +383,7 @@ impl Zone {
     /// Servers confirm a client's name by resolving it. If a namesake or a link hides the
     /// container, its short ID therefore replaces its name.
     pub(crate) fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
+        let project = self.project_of(Client::Sandbox(sandbox));
         for network in &sandbox.networks {
             let Some(entry) = self.table.with_address(address, &network.segment) else {
                 continue;
@@ -348,9 +399,10 @@ impl Zone {
             }
 
             if network.name.is_some()
-                && !network.segment.is_swarm()
+                && (!network.segment.is_swarm() || entry.role == Some(Role::Standby))
                 && !self
-                    .search(container, iter::once(network))
+                    .search(container, iter::once(network), project)
+                    .addresses
                     .contains(&address)
                 && let Ok(id) = str::from_utf8(entry.id)
                 && is_short_id(id)
@@ -472,6 +524,7 @@ mod tests {
         for (host, id, segment, names, addresses) in CONTAINERS {
             let qualify = |name: &str| format!("{name}.weave.local").parse().unwrap();
             let mut registration = Registration {
+                origin: None,
                 is_unready: false,
                 container: None,
                 bindings: vec![Binding {
@@ -501,7 +554,7 @@ mod tests {
             &remote,
             Presence::Reachable,
         ));
-        Zone::new(domain, 1, table)
+        Zone::new(domain, 1, table, std::time::Instant::now())
     }
 
     fn complete_zone() -> Zone {

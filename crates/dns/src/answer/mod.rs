@@ -12,6 +12,7 @@ mod request;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
@@ -27,8 +28,10 @@ use self::reply::{Data, Reply};
 use self::request::{ClientEdns, QueryError, Request};
 pub(super) use self::request::{MAX_QUERY_SIZE, Parsed};
 use super::acl::{Acl, Client, Origin, Source};
-use super::local::{Local, LocalContainer};
-use super::swarm::SwarmNames;
+use super::local::{AddedName, Local, LocalChanges, LocalContainer};
+use super::owners::Owners;
+use super::owners::claim::project_of;
+use super::swarm::{LocalTask, SwarmNames};
 use super::table::{Table, tree_key};
 
 /// Maximum UDP response size in bytes for clients without EDNS (RFC 1035, section 4.2.1).
@@ -133,11 +136,16 @@ pub(super) struct Zone {
     pub(super) local: Local,
     pub(super) swarm: SwarmNames,
     pub(super) subnets: Subnets,
+    pub(super) owners: Owners,
+    /// Whether this host's names have changed in a way that [`Local`] does not notice.
+    pub(super) must_publish: bool,
 }
 
 impl Zone {
-    pub(super) fn new(domain: DnsName, ttl: u32, table: Table) -> Self {
+    pub(super) fn new(domain: DnsName, ttl: u32, table: Table, now: Instant) -> Self {
         Self {
+            owners: Owners::new(table.own(), now),
+            must_publish: false,
             domain_key: tree_key(domain.as_str()),
             domain,
             ttl,
@@ -159,7 +167,39 @@ impl Zone {
             self.acl.insert(container);
         }
 
+        self.owners.handle_container(&id);
         self.local.handle_container(id, container);
+    }
+
+    /// Applies changes to the local containers. The first call must list all running containers.
+    pub(super) fn handle_containers(&mut self, changes: LocalChanges) {
+        for (id, container) in changes {
+            self.handle_container(id, container);
+        }
+        self.must_publish |= !self.table.is_complete();
+        self.table.handle_complete();
+    }
+
+    /// Replaces the local tasks of swarm services.
+    pub(super) fn handle_tasks(&mut self, tasks: Option<Vec<LocalTask>>) {
+        self.swarm.handle_tasks(tasks, &self.domain);
+        self.must_publish = true;
+    }
+
+    /// Replaces the names of `weave dns-add`.
+    pub(super) fn handle_added(&mut self, added: Vec<AddedName>) {
+        self.local.handle_added(added);
+        self.judge_all();
+    }
+
+    /// Returns the Compose project or stack of a client.
+    fn project_of<'a>(&'a self, client: Client<'a>) -> Option<&'a str> {
+        let container = match client {
+            Client::Container([container]) => container,
+            Client::Sandbox(sandbox) => self.local.container(sandbox.container.as_deref()?)?,
+            Client::Container(_) | Client::Host => return None,
+        };
+        project_of(container.service())
     }
 
     /// Handles a query from `source`. Any response is appended to `scratch.out`.
@@ -276,7 +316,8 @@ impl Zone {
         scratch: &mut Scratch,
     ) -> Option<LookupResult> {
         let Scratch { key, addresses, .. } = scratch;
-        if !self.table.find(key, client, addresses) {
+        let asker = (client, self.project_of(client));
+        if !self.table.find(key, asker, addresses) {
             // An upstream server may know a single-label name.
             if lookup == Lookup::Short {
                 return None;

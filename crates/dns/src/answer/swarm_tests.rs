@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use weave_common::stage::Stage;
 use weave_common::types::PeerId;
 use weave_mesh::{Kind, MeshEvent, Presence, Records};
 
@@ -10,7 +11,7 @@ use super::*;
 use crate::local::{Local, LocalContainer};
 use crate::record::Binding;
 use crate::sandbox::OtherNames;
-use crate::swarm::{LocalTask, SwarmNames, TaskEndpoint, TaskStage};
+use crate::swarm::{LocalTask, SwarmNames, TaskEndpoint};
 use crate::table::Table;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 1, 100);
@@ -26,7 +27,8 @@ fn task(number: u8, vip: Option<Ipv4Addr>) -> LocalTask {
         name: format!("web.{number}.{number:025}"),
         service_id: "s1".to_owned(),
         service: "web".to_owned(),
-        stage: TaskStage::Ready,
+        identity: None,
+        stage: Stage::Ready,
         endpoints: vec![TaskEndpoint {
             segment: segment(),
             address: [10, 0, 1, number].into(),
@@ -46,7 +48,7 @@ impl Swarm {
     fn new() -> Self {
         let domain: DnsName = "weave.local".parse().unwrap();
         let table = Table::new(PeerId::from_bytes([0; 16]), &domain);
-        let mut zone = Zone::new(domain.clone(), 1, table);
+        let mut zone = Zone::new(domain.clone(), 1, table, std::time::Instant::now());
         zone.handle_container("client".to_owned(), Some(LocalContainer::default()));
         zone.table.handle_complete();
         zone.swarm.handle_tasks(Some(Vec::new()), &domain);
@@ -144,12 +146,12 @@ fn a_task_has_only_its_reverse_name_until_it_is_healthy() {
 fn a_withdrawn_task_only_stands_in_for_a_successor_that_is_not_ready() {
     let mut swarm = Swarm::new();
     for (number, stage, expected) in [
-        (1, TaskStage::Withdrawn, "pass"),
-        (2, TaskStage::Unready, "10.0.1.1"),
-        (2, TaskStage::Ready, "10.0.1.2"),
-        (1, TaskStage::Ending, "10.0.1.2"),
-        (2, TaskStage::Unready, "10.0.1.2"),
-        (2, TaskStage::Ending, "pass"),
+        (1, Stage::Withdrawn, "pass"),
+        (2, Stage::WarmingUp, "10.0.1.1"),
+        (2, Stage::Ready, "10.0.1.2"),
+        (1, Stage::Stopping, "10.0.1.2"),
+        (2, Stage::WarmingUp, "10.0.1.2"),
+        (2, Stage::Stopping, "pass"),
     ] {
         swarm.run(LocalTask {
             stage,

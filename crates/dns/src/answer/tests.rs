@@ -33,6 +33,7 @@ fn zone() -> Zone {
     let many: Vec<String> = (1..=60).map(|last| format!("10.9.0.{last}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     let registration = Registration {
+        origin: None,
         is_unready: false,
         container: None,
         bindings: vec![
@@ -42,7 +43,7 @@ fn zone() -> Zone {
         ],
     };
     table.set_local([("c1", registration.encode())].into_iter().collect());
-    let mut zone = Zone::new(domain(), 1, table);
+    let mut zone = Zone::new(domain(), 1, table, std::time::Instant::now());
     zone.acl.interfaces = [(Source::TEST_INTERFACE, Behind::Containers)].into();
     zone.acl.own = [HOST.into()].into();
     zone.acl.bridges = vec!["172.18.0.0/16".parse().unwrap()];
@@ -175,6 +176,7 @@ fn large_responses_are_truncated_without_edns_or_tcp() {
 fn local_addresses_come_first_and_all_in_random_order() {
     let mut zone = zone();
     let remote = Registration {
+        origin: None,
         is_unready: false,
         container: None,
         bindings: vec![binding(None, "many.weave.local", &["10.8.0.1", "10.8.0.2"])],

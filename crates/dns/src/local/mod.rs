@@ -10,8 +10,8 @@ use weave_common::lookup::{self, short_id};
 use weave_common::types::{DnsName, SegmentId};
 use weave_mesh::Records;
 
-use super::claims::record::Subject;
-use super::record::{Binding, Registration};
+use super::owners::{Profile, Verdicts};
+use super::record::{Binding, Registration, Role};
 use super::{DnsError, NameRequest, qualify};
 
 /// Maximum length of an added name in bytes. The name has to fit in a record key.
@@ -35,6 +35,10 @@ pub struct LocalContainer {
     /// Whether it is starting, unhealthy, paused or stopping. A name that it shares then leads to
     /// the others.
     pub is_unready: bool,
+    /// Its service and its data, which are unknown until Docker has described it.
+    pub profile: Option<Profile>,
+    /// Those of its segments on which weaveDNS resolves no names.
+    pub unresolved: BTreeSet<SegmentId>,
 }
 
 /// Changed containers by ID. `None` means that the container has stopped.
@@ -50,17 +54,33 @@ pub(super) struct AddedName {
     addresses: BTreeSet<IpAddr>,
 }
 
-/// How this host serves one name of one container.
+/// A name on a segment, or on all.
+pub(super) type Place = (Option<SegmentId>, DnsName);
+
+/// The names that one container asks for, or those that were added for addresses.
+pub(super) type Names = BTreeMap<Place, Served>;
+
+/// Why a container has a name.
 #[derive(Debug, Default)]
 pub(super) struct Served {
-    /// The container's name.
-    pub(super) container: String,
     /// Whether it is the container's name, hostname or alias.
     pub(super) is_own: bool,
     /// Whether it was added with `weave dns-add`.
     pub(super) is_added: bool,
     /// Its addresses, if they are on no segment.
     pub(super) addresses: BTreeSet<IpAddr>,
+}
+
+/// How the [owners of names](crate::owners) change the [`Names`] of a container.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Verdict {
+    pub(super) withheld: BTreeSet<Place>,
+    /// Whether one of those is its own.
+    pub(super) is_standby: bool,
+    /// The names that it gets from its service.
+    pub(super) given: BTreeSet<Place>,
+    /// The name for addresses that would be left without one. Reverse lookups need that.
+    pub(super) stand_in: Option<DnsName>,
 }
 
 /// The local containers and added names.
@@ -70,7 +90,21 @@ pub(super) struct Local {
     containers: BTreeMap<String, Arc<LocalContainer>>,
     /// The encoded registrations of those that have names, by the same key.
     encoded: BTreeMap<String, Bytes>,
+    /// The verdicts on them, by the same key. That on the names of addresses has the empty key.
+    verdicts: BTreeMap<String, Verdict>,
     added: Vec<AddedName>,
+    has_changed: bool,
+}
+
+impl LocalContainer {
+    pub(crate) fn service(&self) -> Option<&str> {
+        self.profile.as_ref()?.service.as_deref()
+    }
+
+    /// Returns its service or, if it has none, its name.
+    pub(crate) fn holder(&self) -> &str {
+        self.service().unwrap_or(&self.name)
+    }
 }
 
 impl Local {
@@ -81,25 +115,102 @@ impl Local {
 
     /// Adds or updates a container, or removes it if `container` is `None`.
     pub(super) fn handle_container(&mut self, id: String, container: Option<Arc<LocalContainer>>) {
-        self.encoded.remove(&id);
-        if let Some(container) = container.as_ref().filter(|one| !one.bindings.is_empty()) {
-            let own = Registration {
-                container: Some(container.name.clone()),
-                bindings: container.bindings.clone(),
-                is_unready: container.is_unready,
-            };
-            self.encoded.insert(id.clone(), own.encode());
-        }
-
         match container {
-            Some(container) => self.containers.insert(id, container),
-            None => self.containers.remove(&id),
-        };
+            Some(container) => _ = self.containers.insert(id.clone(), container),
+            None => {
+                self.containers.remove(&id);
+                self.verdicts.remove(&id);
+            }
+        }
+        self.encode(&id);
     }
 
     /// Replaces the set of added names.
     pub(super) fn handle_added(&mut self, added: Vec<AddedName>) {
         self.added = added;
+        self.has_changed = true;
+    }
+
+    /// Replaces the verdict on the container with this ID or, for the empty ID, on addresses.
+    pub(super) fn set_verdict(&mut self, id: &str, verdict: Verdict) {
+        if self.verdicts.get(id).unwrap_or(&Verdict::default()) != &verdict {
+            self.verdicts.insert(id.to_owned(), verdict);
+            self.encode(id);
+        }
+    }
+
+    /// Returns whether each of the containers that Docker has described stands by.
+    pub(super) fn verdicts(&self) -> Verdicts {
+        let mut verdicts = Verdicts::new();
+        for (id, container) in &self.containers {
+            if container.profile.is_some() {
+                let is_standby = self.verdicts.get(id).is_some_and(|one| one.is_standby);
+                verdicts.insert(id.clone(), is_standby);
+            }
+        }
+        verdicts
+    }
+
+    /// Returns the IDs of the containers that have names.
+    pub(super) fn ids(&self) -> impl Iterator<Item = String> {
+        self.encoded.keys().cloned()
+    }
+
+    /// Returns whether the [`records`](Self::records) may have changed since the last call.
+    pub(super) fn poll_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    fn encode(&mut self, id: &str) {
+        self.has_changed = true;
+        self.encoded.remove(id);
+        let container = self.containers.get(id);
+        let Some(container) = container.filter(|one| !one.bindings.is_empty()) else {
+            return;
+        };
+
+        let mut own = self.describe(Some(id), container.bindings.clone());
+        if let Some(verdict) = self.verdicts.get(id) {
+            for Binding { segment, names, .. } in &mut own.bindings {
+                let given = verdict.given.iter().filter(|(on, _)| on == segment);
+                names.extend(given.map(|(_, name)| name.clone()));
+                names.sort();
+                names.dedup();
+                if names.is_empty() {
+                    names.extend(verdict.stand_in.clone());
+                }
+            }
+        }
+        self.encoded.insert(id.to_owned(), own.encode());
+    }
+
+    /// Returns the registration of a container or of addresses, without the names that are withheld.
+    fn describe(&self, id: Option<&str>, mut bindings: Vec<Binding>) -> Registration {
+        let verdict = self.verdicts.get(id.unwrap_or_default());
+        if let Some(verdict) = verdict {
+            for Binding { segment, names, .. } in &mut bindings {
+                names.retain(|name| !verdict.withheld.contains(&(segment.clone(), name.clone())));
+            }
+        }
+
+        let container = id.and_then(|id| self.containers.get(id));
+        let origin = container
+            .and_then(|one| one.profile.as_ref())
+            .map(|profile| {
+                let is_standby = verdict.is_some_and(|verdict| verdict.is_standby);
+                let role = if is_standby {
+                    Role::Standby
+                } else {
+                    profile.role()
+                };
+                (profile.service.clone(), role)
+            });
+        Registration {
+            container: container.map(|container| container.name.clone()),
+            bindings,
+            is_unready: container.is_some_and(|container| container.is_unready),
+            origin,
+        }
     }
 
     /// Returns the [`Registration`]s of the containers' own names, and of the added names that resolve.
@@ -117,46 +228,25 @@ impl Local {
         own.chain(added).collect()
     }
 
-    /// Returns the names that belong to no container, and those of the running containers whose
-    /// short ID `is_wanted`.
-    pub(super) fn served(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<Subject, Served> {
-        let mut all = BTreeMap::<_, Served>::new();
-        let mut add = |holder: &str, container: &str, binding: &Binding, is_added: bool| {
-            for name in &binding.names {
-                let subject = Subject {
-                    holder: holder.to_owned(),
-                    segment: binding.segment.clone(),
-                    name: name.clone(),
-                };
-                let served = all.entry(subject).or_default();
-                container.clone_into(&mut served.container);
-                served.is_own |= !is_added;
-                served.is_added |= is_added;
-                if binding.segment.is_none() {
-                    served.addresses.extend(&binding.addresses);
-                }
-            }
-        };
-
-        for (id, container) in &self.containers {
-            if is_wanted(short_id(id)) {
-                for binding in &container.bindings {
-                    add(short_id(id), &container.name, binding, false);
-                }
-            }
-        }
+    /// Returns the names of the running container with this ID or, for the empty ID, of addresses.
+    pub(super) fn names(&self, id: &str) -> Names {
+        let container = self.containers.get(id).map(Arc::as_ref);
+        let mut names = container.map(own_names).unwrap_or_default();
         for entry in &self.added {
-            let holder = short_id(entry.container.as_deref().unwrap_or_default());
-            if (holder.is_empty() || is_wanted(holder))
-                && let Some((_, registration)) = self.registration(entry)
-            {
-                let container = registration.container.unwrap_or_default();
-                for binding in &registration.bindings {
-                    add(holder, &container, binding, true);
+            if entry.container.as_deref().unwrap_or_default() != id {
+                continue;
+            }
+            for binding in entry.bindings(container) {
+                let place = (binding.segment, entry.name.clone());
+                let is_everywhere = place.0.is_none();
+                let served = names.entry(place).or_default();
+                served.is_added = true;
+                if is_everywhere {
+                    served.addresses.extend(binding.addresses);
                 }
             }
         }
-        all
+        names
     }
 
     /// Returns the ID of the container in a request, which is empty if there is none.
@@ -269,11 +359,7 @@ impl Local {
             None => None,
         };
 
-        let registration = Registration {
-            container: container.map(|container| container.name.clone()),
-            bindings: entry.bindings(container),
-            is_unready: container.is_some_and(|container| container.is_unready),
-        };
+        let registration = self.describe(id, entry.bindings(container));
         let origin = format!("{}+{}", short_id(id.unwrap_or_default()), entry.name);
         Some((origin, registration))
     }
@@ -343,6 +429,18 @@ impl AddedName {
             })
             .collect()
     }
+}
+
+/// Returns a container's name, hostname and aliases.
+pub(super) fn own_names(container: &LocalContainer) -> Names {
+    let mut names = Names::new();
+    for binding in &container.bindings {
+        for name in &binding.names {
+            let place = (binding.segment.clone(), name.clone());
+            names.entry(place).or_default().is_own = true;
+        }
+    }
+    names
 }
 
 /// Returns the container's name in `domain`.

@@ -1,7 +1,7 @@
-//! Remembers which shared names this host's containers have resolved, and on which segment.
+//! Remembers which names this host's containers have resolved, and on which segment.
 //!
-//! Projects on a proxy's network often have services of the same name. That misleads nobody until a
-//! client resolves the name there.
+//! Neither a name that several projects have nor a copy that stands by matters until a client resolves
+//! the name.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,20 +12,21 @@ use weave_common::types::SegmentId;
 /// How long a lookup is remembered. A client with a connection pool makes few.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// The time of the latest lookup, by tree key and segment.
+/// The time of the latest lookup, by name and segment.
 #[derive(Debug, Default)]
 pub(crate) struct Lookups(Mutex<BTreeMap<String, BTreeMap<SegmentId, Instant>>>);
 
 impl Lookups {
-    pub(super) fn note(&self, key: &str, segment: &SegmentId, now: Instant) {
+    pub(crate) fn note(&self, key: &str, segment: &str, now: Instant) {
         let mut all = self.0.lock();
-        match all.get_mut(key) {
-            Some(segments) => drop(segments.insert(segment.clone(), now)),
-            None => drop(all.insert(key.to_owned(), [(segment.clone(), now)].into())),
+        if let Some(at) = all.get_mut(key).and_then(|known| known.get_mut(segment)) {
+            *at = now;
+        } else if let Ok(segment) = SegmentId::parse(segment) {
+            all.entry(key.to_owned()).or_default().insert(segment, now);
         }
     }
 
-    /// Forgets the old lookups, and returns the tree keys and segments of the others.
+    /// Forgets the old lookups, and returns the names and segments of the others.
     pub(crate) fn recent(&self, now: Instant) -> Vec<(String, SegmentId)> {
         let mut recent = Vec::new();
         self.0.lock().retain(|key, segments| {
@@ -48,9 +49,9 @@ mod tests {
             SegmentId::of_name("web"),
             Instant::now(),
         );
-        lookups.note("api", &web, start);
-        lookups.note("db", &web, start);
-        lookups.note("api", &web, start + RETENTION / 2);
+        lookups.note("api", web.as_str(), start);
+        lookups.note("db", web.as_str(), start);
+        lookups.note("api", web.as_str(), start + RETENTION / 2);
         assert_eq!(lookups.recent(start + RETENTION), [("api".to_owned(), web)]);
     }
 }

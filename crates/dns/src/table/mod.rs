@@ -4,25 +4,30 @@
 //! lookups.
 //!
 //! A name resolves to those of its containers with the best [`Availability`]. The entries of a failed
-//! peer are kept, but do not resolve, and nor do those that have [lost their name](crate::claims).
+//! peer are kept, but do not resolve, and nor do those that the [owner of the name](crate::owners)
+//! does not admit.
 
+mod departures;
 mod lookups;
-mod losers;
 mod records;
 mod swarm;
 
 use std::net::IpAddr;
 use std::time::Instant;
 
+use weave_common::lookup::is_short_id;
 use weave_common::types::{DnsName, PeerId, SegmentId};
 use weave_mesh::{Availability, Kind, MeshEvent, Presence, Records};
 
+use self::departures::Departures;
 use self::lookups::Lookups;
-use self::losers::Losers;
-pub(super) use self::records::Entry;
 use self::records::Names;
+pub(super) use self::records::{Entry, Snapshot};
 use super::acl::Client;
-use super::claims::record::Defeat;
+use super::owners::Target;
+use super::owners::claim::{Claim, project_of, project_of_name};
+use super::owners::register::Register;
+use super::record::Role;
 
 /// The names registered by all peers.
 #[derive(Debug)]
@@ -33,8 +38,12 @@ pub(super) struct Table {
     /// Whether the mesh has delivered the records that it has cached.
     is_current: bool,
     records: Names,
-    losers: Losers,
-    pub(super) lookups: Lookups,
+    departures: Departures,
+    pub(super) register: Register,
+    /// The lookups that have led to several containers, by tree key.
+    pub(super) shared_lookups: Lookups,
+    /// The lookups of the names that have an owner, or for which a local container stands by.
+    pub(super) claimed_lookups: Lookups,
 }
 
 impl Table {
@@ -45,24 +54,27 @@ impl Table {
             complete: false,
             is_current: false,
             records: Names::new(domain.labels().count()),
-            losers: Losers::default(),
-            lookups: Lookups::default(),
+            departures: Departures::default(),
+            register: Register::default(),
+            shared_lookups: Lookups::default(),
+            claimed_lookups: Lookups::default(),
         }
     }
 
     /// Replaces the records of this host.
     pub(super) fn set_local(&mut self, records: Records) {
-        self.records.set(self.own, records, Presence::Reachable);
+        self.set_records(self.own, records, Presence::Reachable);
     }
 
-    /// Replaces the claims that have lost.
-    pub(super) fn set_defeats<'a>(&mut self, defeats: impl Iterator<Item = &'a Defeat>) {
-        self.losers = Losers::new(defeats.map(|one| (tree_key(one.subject.name.as_str()), one)));
+    fn set_records(&mut self, owner: PeerId, records: Records, presence: Presence) {
+        let now = Instant::now();
+        let departed = |entry: &Entry<'_>| self.departures.note(entry, now);
+        self.records.set(owner, records, presence, departed);
     }
 
-    /// Returns the containers that have lost a name.
-    pub(super) fn losers(&self) -> &Losers {
-        &self.losers
+    /// Returns the ID of this host.
+    pub(super) fn own(&self) -> PeerId {
+        self.own
     }
 
     /// Notes that the local containers have been registered.
@@ -78,7 +90,7 @@ impl Table {
                 kind: Kind::NAME,
                 records,
                 presence,
-            } => self.records.set(owner, records, presence),
+            } => self.set_records(owner, records, presence),
             MeshEvent::Current => self.is_current = true,
             _ => {}
         }
@@ -90,11 +102,21 @@ impl Table {
     pub(super) fn find(
         &self,
         key: &str,
-        client: Client<'_>,
+        (client, project): (Client<'_>, Option<&str>),
         addresses: &mut Vec<(IpAddr, bool)>,
     ) -> bool {
+        let mut entries = self.entitled(key);
+        entries.retain(|entry| is_visible(entry, client));
+        self.prefer_project(&mut entries, key, client.segments(), project);
+
         addresses.clear();
-        for entry in resolving(self.entitled(key), |entry| is_visible(entry, client)) {
+        for entry in resolving(entries, |_| true) {
+            if let Some(segment) = entry.segment
+                && self.register.at(entry.name, entry.segment).next().is_some()
+            {
+                self.claimed_lookups
+                    .note(entry.name, segment, Instant::now());
+            }
             addresses.push((entry.address, self.is_local(&entry)));
         }
 
@@ -121,19 +143,57 @@ impl Table {
         Some(names)
     }
 
-    /// Returns the entries that resolve for a [`tree_key`] on exactly this segment.
-    ///
-    /// If a local entry `is_own_name` of its container, it hides the remote ones that are. Container
-    /// names are unique only on each host, so those are not its replicas.
-    pub(super) fn named(
+    /// Returns the entries for a [`tree_key`] on exactly this segment that a client of `project` may
+    /// get, and whether the name belongs to that project there.
+    pub(super) fn on_segment(
         &self,
         key: &str,
         segment: Option<&SegmentId>,
-        is_own_name: impl Fn(&Entry<'_>) -> bool,
-    ) -> Vec<Entry<'_>> {
+        project: Option<&str>,
+    ) -> (Vec<Entry<'_>>, bool) {
         let mut entries = self.entitled(key);
         entries.retain(|entry| entry.segment == segment.map(SegmentId::as_str));
+        let is_own = self.prefer_project(&mut entries, key, segment, project);
+        (entries, is_own)
+    }
 
+    /// Drops the entries of other projects if `project` has the name, even if only for data that is
+    /// not being served, or for a service that is restarting. Returns whether it does.
+    fn prefer_project<'a>(
+        &self,
+        entries: &mut Vec<Entry<'_>>,
+        key: &str,
+        segments: impl IntoIterator<Item = &'a SegmentId>,
+        project: Option<&str>,
+    ) -> bool {
+        let Some(own) = project else {
+            return false;
+        };
+
+        let is_kept = |segment: &SegmentId| {
+            let name = tree_key(key);
+            let mut claims = self.register.at(&name, Some(segment.as_str()));
+            claims.any(|claim| !claim.is_free() && project_of(Some(&claim.holder)) == project)
+                || self.departures.has(&name, segment, own, Instant::now())
+        };
+        let is_own = entries.iter().any(|entry| entry.project() == project)
+            || segments.into_iter().any(is_kept);
+        if is_own {
+            entries.retain(|entry| entry.project().is_none() || entry.project() == project);
+        }
+        is_own
+    }
+
+    /// Keeps those of the entries [on a segment](Self::on_segment) that resolve.
+    ///
+    /// If a local entry `is_own_name` of its container, it hides the remote ones that are. Container
+    /// names are unique only on each host, so those are not its replicas.
+    pub(super) fn named<'a>(
+        &self,
+        key: &str,
+        entries: Vec<Entry<'a>>,
+        is_own_name: impl Fn(&Entry<'_>) -> bool,
+    ) -> Vec<Entry<'a>> {
         let is_taken = entries
             .iter()
             .any(|entry| self.is_local(entry) && is_own_name(entry));
@@ -141,12 +201,42 @@ impl Table {
             !is_taken || self.is_local(entry) || !is_own_name(entry)
         });
 
-        if let Some(segment) = segment
+        if let Some(segment) = entries.first().and_then(|first| first.segment)
             && entries.iter().any(|entry| entry.id != entries[0].id)
         {
-            self.lookups.note(key, segment, Instant::now());
+            self.shared_lookups.note(key, segment, Instant::now());
         }
         entries
+    }
+
+    /// Returns the entries that a name may lead to on exactly this segment, ready or not.
+    pub(super) fn live(&self, name: &DnsName, segment: Option<&SegmentId>) -> Vec<Entry<'_>> {
+        let (mut entries, _) = self.on_segment(&tree_key(name.as_str()), segment, None);
+        entries.retain(|entry| !has_failed(entry));
+        entries
+    }
+
+    /// Returns the entries of all running containers but the one-off jobs. This decodes every record.
+    pub(super) fn containers(&self) -> impl Iterator<Item = Entry<'_>> {
+        self.records.all().filter(|entry| {
+            entry.role.is_some_and(|role| role != Role::Bystander)
+                && str::from_utf8(entry.id).is_ok_and(is_short_id)
+                && !has_failed(entry)
+        })
+    }
+
+    /// Returns those of a service that clients should connect to. Only a target that names a host can have
+    /// a standby among them.
+    pub(super) fn serving(
+        &self,
+        target: &Target,
+        is_relevant: impl Fn(&Entry<'_>) -> bool,
+    ) -> Vec<Entry<'_>> {
+        let entries = self.containers().filter(|one| one.holder() == target.name);
+        resolving(entries.collect(), |entry| {
+            let is_standby = entry.role == Some(Role::Standby);
+            is_relevant(entry) && target.host.map_or(!is_standby, |host| entry.owner == host)
+        })
     }
 
     /// Returns the entries that resolve for a [`tree_key`], among those that are relevant.
@@ -194,15 +284,9 @@ impl Table {
         self.is_current
     }
 
-    /// Returns the records of each peer, with whether they are current.
-    ///
-    /// The caller can decode and sort them after releasing the lock.
-    pub(super) fn records(&self) -> Vec<(PeerId, Records, bool)> {
-        let mut all = Vec::new();
-        for (id, owner) in self.records.owners() {
-            all.push((id, owner.records.clone(), owner.presence.is_current()));
-        }
-        all
+    /// Returns a copy of the records of all peers, to be read after releasing the lock.
+    pub(super) fn snapshot(&self) -> Snapshot {
+        self.records.snapshot()
     }
 
     /// Returns the number of entries registered on this host.
@@ -224,11 +308,35 @@ impl Table {
         (total, unreachable)
     }
 
-    /// Returns the entries for a [`tree_key`], without those that have lost it.
+    /// Returns the entries for a [`tree_key`] that its owner admits.
     fn entitled(&self, key: &str) -> Vec<Entry<'_>> {
         let mut entries = self.records.named(key);
-        entries.retain(|one| !self.losers.contains(key, one.segment, one.owner, one.id));
+        entries.retain(|entry| self.admits(entry));
         entries
+    }
+
+    /// Returns `false` if the name belongs to another, and the entry's host has not heard of that.
+    pub(super) fn admits(&self, entry: &Entry<'_>) -> bool {
+        let project = project_of_name(entry.name, entry.service);
+        let concerns = |claim: &Claim| match (entry.role, &claim.key.project) {
+            _ if claim.is_free() => false,
+            (Some(Role::Task), _) if !claim.is_given() => false,
+            // Compose begins the name of a container with that of its project.
+            (None, Some(owner)) => entry.container.is_some_and(|container| {
+                let rest = container.strip_prefix(owner.as_str());
+                rest.is_some_and(|rest| rest.starts_with(['-', '_']))
+                    || container == claim.container
+            }),
+            _ => claim.key.is_open_to(project),
+        };
+
+        let claims = self.register.at(entry.name, entry.segment);
+        let mut claims = claims.filter(|claim| concerns(claim)).peekable();
+        claims.peek().is_none()
+            || claims.any(|claim| {
+                claim.admits(entry.owner, entry.holder())
+                    || claim.addresses.contains(&entry.address)
+            })
     }
 
     /// Returns whether the client can see a name below `key` (RFC 8020). Not valid for the zone

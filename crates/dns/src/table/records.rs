@@ -10,7 +10,8 @@ use weave_common::types::PeerId;
 use weave_mesh::{Index, Presence, Records};
 
 use super::tree_key;
-use crate::record::RegistrationRef;
+use crate::owners::claim::project_of;
+use crate::record::{RegistrationRef, Role};
 
 /// How many levels below the domain the parents of a name are indexed. A name can have 126 parents,
 /// and hashing each of them would take quadratic time.
@@ -28,6 +29,21 @@ pub(crate) struct Entry<'a> {
     pub(crate) address: IpAddr,
     pub(crate) segment: Option<&'a str>,
     pub(crate) container: Option<&'a str>,
+    /// `PROJECT/SERVICE`, or the name of a swarm service outside any stack.
+    pub(crate) service: Option<&'a str>,
+    /// `None` if the host has not examined the container.
+    pub(crate) role: Option<Role>,
+}
+
+impl<'a> Entry<'a> {
+    /// Returns the service or, for a container without one, its name.
+    pub(crate) fn holder(&self) -> &'a str {
+        self.service.or(self.container).unwrap_or_default()
+    }
+
+    pub(crate) fn project(&self) -> Option<&'a str> {
+        project_of(self.service)
+    }
 }
 
 /// The records of all peers, indexed by name and by address.
@@ -40,8 +56,12 @@ pub(super) struct Names {
     index: Index,
 }
 
+/// The records of all peers at one moment.
+#[derive(Debug)]
+pub(crate) struct Snapshot(BTreeMap<PeerId, Owner>);
+
 /// The records of one peer.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Owner {
     pub(super) records: Records,
     pub(super) presence: Presence,
@@ -69,12 +89,22 @@ impl Names {
         }
     }
 
-    /// Replaces the records of a peer.
-    pub(super) fn set(&mut self, id: PeerId, records: Records, presence: Presence) {
+    /// Replaces the records of a peer, and reports the entries of those that have been removed.
+    pub(super) fn set(
+        &mut self,
+        id: PeerId,
+        records: Records,
+        presence: Presence,
+        mut departed: impl FnMut(&Entry<'_>),
+    ) {
         let old = self.owners.remove(&id).unwrap_or_default();
 
         let mut entries = old.entries;
         for change in records.changes_since(&old.records) {
+            if let (Some(value), None) = (change.old, change.new) {
+                let removed = select(id, presence, change.id, value, Query::All);
+                removed.iter().for_each(&mut departed);
+            }
             for (value, is_added) in change.values() {
                 let count = self.update_index(id, change.id, value, is_added);
                 if is_added {
@@ -121,6 +151,15 @@ impl Names {
             }
         }
         entries
+    }
+
+    /// Returns all entries, which decodes every record.
+    pub(super) fn all(&self) -> impl Iterator<Item = Entry<'_>> {
+        entries_of(&self.owners)
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        Snapshot(self.owners.clone())
     }
 
     /// Returns the peers that have records.
@@ -171,6 +210,19 @@ impl Names {
     }
 }
 
+impl Snapshot {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
+        entries_of(&self.0)
+    }
+}
+
+fn entries_of(owners: &BTreeMap<PeerId, Owner>) -> impl Iterator<Item = Entry<'_>> {
+    owners.iter().flat_map(|(peer, owner)| {
+        let records = owner.records.iter();
+        records.flat_map(|(id, value)| select(*peer, owner.presence, id, value, Query::All))
+    })
+}
+
 impl AsRef<Records> for Owner {
     fn as_ref(&self) -> &Records {
         &self.records
@@ -212,6 +264,8 @@ fn select<'a>(
                 address,
                 segment: binding.segment,
                 container: registration.container,
+                service: registration.origin.and_then(|(service, _)| service),
+                role: registration.origin.map(|(_, role)| role),
             }));
         }
     }

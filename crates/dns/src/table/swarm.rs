@@ -7,16 +7,16 @@ use weave_common::labels::is_swarm_id;
 use weave_common::lookup::is_short_id;
 use weave_common::types::SegmentId;
 
-use super::{Entry, Table, has_failed};
+use super::{Entry, Table, has_failed, resolving};
 use crate::swarm::{TASK_PREFIX, WITHDRAWN_PREFIX};
 
 impl Table {
-    /// Returns the addresses that `name` has on a swarm's `segment`, given its
-    /// [`tree_key`](super::tree_key).
+    /// Returns the addresses that `name` has on a swarm's `segment`, given its entries
+    /// [there](Self::on_segment).
     pub(crate) fn swarm_addresses(
         &self,
         name: &str,
-        key: &str,
+        entries: Vec<Entry<'_>>,
         segment: &SegmentId,
     ) -> Vec<IpAddr> {
         let is_relevant = |entry: &Entry<'_>| {
@@ -24,7 +24,7 @@ impl Table {
                 && entry.address.is_ipv4()
                 && self.is_in_service(entry)
         };
-        let mut entries = self.select(key, is_relevant);
+        let mut entries = resolving(entries, is_relevant);
 
         // Swarm withdraws a task as soon as its successor has started, which may not listen yet.
         if entries.iter().all(is_withdrawn) {

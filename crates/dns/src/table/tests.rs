@@ -29,6 +29,7 @@ fn on(name: &str) -> [Arc<LocalContainer>; 1] {
 
 fn registration(on: Option<&str>, names: &[&str], addresses: &[[u8; 4]]) -> Registration {
     Registration {
+        origin: None,
         is_unready: false,
         container: Some("c".to_owned()),
         bindings: vec![Binding {
@@ -41,7 +42,7 @@ fn registration(on: Option<&str>, names: &[&str], addresses: &[[u8; 4]]) -> Regi
 
 fn found(table: &Table, name: &str, client: Client<'_>) -> Option<BTreeSet<(IpAddr, bool)>> {
     let mut addresses = Vec::new();
-    let found = table.find(&tree_key(name), client, &mut addresses);
+    let found = table.find(&tree_key(name), (client, None), &mut addresses);
     found.then(|| addresses.into_iter().collect())
 }
 
@@ -110,7 +111,7 @@ fn names_resolve_until_their_peer_has_failed() {
     }
 
     receive(&mut two, &Records::default(), Presence::Failed);
-    assert_eq!(two.records().len(), 0);
+    assert_eq!(two.snapshot().entries().count(), 0);
 }
 
 #[test]

@@ -499,8 +499,6 @@ pub struct Descriptor {
 pub struct ImageConfig {
     /// The labels, by key.
     pub labels: LabelMap,
-    /// The paths of `VOLUME`, as keys.
-    pub volumes: BTreeMap<String, Value>,
 }
 
 /// The runtime state of a container.

@@ -15,6 +15,7 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use weave_common::changes::changed_keys;
 use weave_common::labels::ContainerLabels;
+use weave_common::stage::Stage;
 use weave_common::swarm::{SWARM_TASK, TaskState};
 use weave_common::types::EndpointId;
 
@@ -383,6 +384,8 @@ pub struct Containers {
     warming_up: BTreeSet<String>,
     /// The containers whose first process has ended, although Docker has not reported that yet.
     ended: BTreeSet<String>,
+    /// Whether the Engine has gone, and so no longer tells swarm about its tasks.
+    is_disconnected: bool,
     /// Containers that have started (`true`) or exited (`false`) since the last list. The next list
     /// may not reflect these events yet.
     since_list: BTreeMap<String, bool>,
@@ -442,19 +445,13 @@ impl Containers {
     }
 
     /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
-    pub fn has_stop_signal(&self, container: &Container) -> bool {
+    fn has_stop_signal(&self, container: &Container) -> bool {
         self.stop_signal_time(container).is_some()
     }
 
     /// Returns whether the container has received a stop signal, or swarm has withdrawn it.
-    pub fn is_stopping(&self, container: &Container) -> bool {
+    pub(super) fn is_stopping(&self, container: &Container) -> bool {
         self.has_stop_signal(container) || self.task(container).is_some_and(|t| t.is_withdrawn)
-    }
-
-    /// Returns whether the container is a new task that Docker counts as ready, but whose server
-    /// does not listen yet.
-    pub fn is_warming_up(&self, container: &Container) -> bool {
-        container.state == TaskState::Ready && self.warming_up.contains(&container.id)
     }
 
     /// Returns the IDs and details of the new tasks that have been inspected.
@@ -490,9 +487,10 @@ impl Containers {
         }
     }
 
-    /// Returns whether the container's first process has ended, although Docker has not reported that.
-    pub fn has_ended(&self, container: &Container) -> bool {
-        self.ended.contains(&container.id)
+    /// Notes whether the Engine's events are being received.
+    pub(super) fn set_connected(&mut self, is_connected: bool) {
+        self.changed |= self.is_disconnected == is_connected;
+        self.is_disconnected = !is_connected;
     }
 
     /// Returns when the container has last received a stop signal.
@@ -502,19 +500,24 @@ impl Containers {
         stop_signals.map(|(_, at)| *at).max()
     }
 
-    /// Returns the state of a running container, which is `Starting` while it
-    /// [warms up](Self::is_warming_up), and `Stopping` once it [is stopping](Self::is_stopping).
-    pub fn state(&self, container: &Container) -> TaskState {
-        if self.is_stopping(container) {
-            return TaskState::Stopping;
+    /// Returns the stage of a running container, as far as Docker and swarm determine it.
+    pub fn stage(&self, container: &Container) -> Stage {
+        let stage = match container.state {
+            _ if self.ended.contains(&container.id) => Stage::Ended,
+            TaskState::Ready if self.warming_up.contains(&container.id) => Stage::WarmingUp,
+            TaskState::Ready => Stage::Ready,
+            TaskState::Starting => Stage::Starting,
+            TaskState::Paused => Stage::Paused,
+            TaskState::Unhealthy => Stage::Unhealthy,
+            TaskState::Stopping => Stage::Stopping,
+        };
+
+        match (stage, self.is_stopping(container)) {
+            (Stage::Ready, true) if !self.has_stop_signal(container) => Stage::Withdrawn,
+            (_, true) => Stage::Stopping,
+            (Stage::Ready, false) if self.is_disconnected && container.is_task() => Stage::Orphaned,
+            (stage, false) => stage,
         }
-        if self.has_ended(container) {
-            return TaskState::Unhealthy;
-        }
-        if self.is_warming_up(container) {
-            return TaskState::Starting;
-        }
-        container.state
     }
 
     /// Returns the containers that are stopping.

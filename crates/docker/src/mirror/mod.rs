@@ -275,7 +275,7 @@ impl Synchroniser {
                 Ok(()) => tracing::debug!("Docker closed the event stream"),
                 Err(error) => tracing::debug!(%error, "failed to read Docker events"),
             }
-            self.is_connected.send_replace(false);
+            self.set_connected(false);
             self.engine.wait_until_reachable().await;
         }
     }
@@ -286,7 +286,7 @@ impl Synchroniser {
         let actions = [&CONTAINER_UPDATES[..], &OTHER_ACTIONS].concat();
         let mut events = self.engine.events(&EVENT_TYPES, &actions).await?;
         self.set_shutting_down(false);
-        self.is_connected.send_replace(true);
+        self.set_connected(true);
         self.read_stop_timeout();
         if !self.containers.borrow().is_known() {
             self.read_past_signals().await;
@@ -322,6 +322,11 @@ impl Synchroniser {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
+    }
+
+    fn set_connected(&self, is_connected: bool) {
+        self.is_connected.send_replace(is_connected);
+        self.update(|containers| containers.set_connected(is_connected));
     }
 
     /// Keeps a copy of the containers from the start of a shutdown until its end.

@@ -160,7 +160,7 @@ mod tests {
     }
 
     fn state(all: &Containers) -> TaskState {
-        all.state(all.get("c1").unwrap())
+        all.stage(all.get("c1").unwrap()).task_state()
     }
 
     #[test]

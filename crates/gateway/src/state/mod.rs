@@ -114,6 +114,8 @@ pub struct Running {
     /// Whether the container is ready for connections, or `None` until its first health check. A
     /// container that survives a restart of Docker also returns to `None`.
     pub is_ready: Option<bool>,
+    /// Whether another container has its names. It then publishes nothing, not even as a last resort.
+    pub is_standby: bool,
 }
 
 /// A routed endpoint that may get or lose its container's default route without a call from Docker.
@@ -141,6 +143,8 @@ pub(super) struct State {
     /// last loaded the driver. Engine 29 forgets older endpoints: it reports no change of their
     /// default route, and fails to connect a network that would take over that route.
     remembered: BTreeSet<EndpointId>,
+    /// The endpoints of the containers that [stand by](Running::is_standby).
+    standby: BTreeSet<EndpointId>,
     remote: BTreeMap<SegmentId, BTreeMap<PeerId, (GatewayRecord, Presence)>>,
     /// The ports that other hosts open for containers elsewhere.
     accepted: BTreeMap<PeerId, Vec<PortRange>>,
@@ -172,6 +176,7 @@ impl State {
             accepted: BTreeMap::new(),
             reachable: BTreeSet::new(),
             judged: BTreeSet::new(),
+            standby: BTreeSet::new(),
 
             ranks,
             addresses: Vec::new(),
@@ -278,7 +283,11 @@ impl State {
 
     /// Updates the backends' names and readiness. Backends that are not `running` are not ready.
     pub(super) fn handle_running(&mut self, running: &BTreeMap<EndpointId, Running>) -> bool {
-        let mut is_changed = false;
+        let standby = running.iter().filter(|(_, now)| now.is_standby);
+        let standby = standby.map(|(endpoint, _)| endpoint.clone()).collect();
+        let mut is_changed = standby != self.standby;
+        self.standby = standby;
+
         for (endpoint, routed) in &mut self.stored.routed {
             let backend = &routed.backend;
             let (name, is_ready) = match running.get(endpoint) {
@@ -641,7 +650,10 @@ impl State {
                 }
             }
 
-            for routed in self.publishers().filter(|r| r.segment == layout.segment) {
+            for (_, routed) in self
+                .publishers()
+                .filter(|(_, r)| r.segment == layout.segment)
+            {
                 record.backends.push(routed.backend.clone());
             }
             records.insert(layout.segment.clone(), record);
@@ -651,8 +663,7 @@ impl State {
 
         let mut encoded = Vec::new();
         for (segment, record) in &self.own {
-            let routed = self.stored.routed.iter();
-            let publishers = routed.filter(|(_, one)| one.publishes() && one.segment == *segment);
+            let publishers = self.publishers().filter(|(_, one)| one.segment == *segment);
             for (name, part) in record.split(publishers.map(|(id, _)| id.short())) {
                 encoded.push((format!("{segment}\0{name}"), part.encode()));
             }
@@ -914,7 +925,9 @@ impl State {
             }
         }
 
-        let has_local_backends = self.publishers().any(|routed| routed.segment == *segment);
+        let has_local_backends = self
+            .publishers()
+            .any(|(_, routed)| routed.segment == *segment);
         if has_local_backends || layout.open_frontends().next().is_some() {
             layout.transit = Some(self.transit(&layout, &own, has_local_backends));
         }
@@ -965,7 +978,7 @@ impl State {
 
     fn backends(&self) -> Vec<Located<'_>> {
         let mut all = Vec::new();
-        for routed in self.publishers() {
+        for (_, routed) in self.publishers() {
             all.push(Located {
                 segment: &routed.segment,
                 peer: self.config.me,
@@ -997,9 +1010,13 @@ impl State {
     }
 
     /// Returns the local endpoints that publish ports.
-    fn publishers(&self) -> impl Iterator<Item = &Routed> {
-        let all = self.stored.routed.values().map(|routed| &**routed);
-        all.filter(|routed| routed.publishes())
+    fn publishers(&self) -> impl Iterator<Item = (&EndpointId, &Routed)> {
+        let all = self
+            .stored
+            .routed
+            .iter()
+            .map(|(id, routed)| (id, &**routed));
+        all.filter(|(id, routed)| routed.publishes() && !self.standby.contains(*id))
     }
 
     fn records_of(&self, segment: &SegmentId) -> impl Iterator<Item = (PeerId, &GatewayRecord)> {

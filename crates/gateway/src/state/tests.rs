@@ -102,6 +102,7 @@ impl Host {
             running.insert(
                 endpoint.clone(),
                 Running {
+                    is_standby: false,
                     name,
                     is_ready: Some(true),
                 },
@@ -120,7 +121,14 @@ impl Host {
     fn report(&mut self, service: &str, number: u8, is_ready: Option<bool>) -> bool {
         let endpoint = format!("{service}{number}").parse().unwrap();
         let name = format!("{service}.{number}");
-        let running = [(endpoint, Running { name, is_ready })];
+        let running = [(
+            endpoint,
+            Running {
+                name,
+                is_ready,
+                is_standby: false,
+            },
+        )];
         self.state.handle_running(&running.into())
     }
 

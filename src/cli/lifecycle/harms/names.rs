@@ -1,18 +1,18 @@
 //! Finds the running containers that may lose a name once all hosts run this version.
 //!
-//! A name that this host has claimed has its owner already. Otherwise, the running daemon knows only
-//! that another host has the same name, and not whether that leads to data.
+//! One does if another host serves the same name, and either of them has data. The other host's is known
+//! only if that has claimed the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::labels::keys::REPLICAS;
-use weave_common::lookup::short_id;
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::types::PeerId;
-use weave_dns::{DataHolder, DnsEntry};
+use weave_dns::{DnsEntry, Duty, Profile, claimed_names};
 use weave_docker::data_root::DataRoot;
 use weave_labels::container_files::StoredContainer;
-use weave_plugin::name_owners::data_holder;
+use weave_mesh::cached_records;
+use weave_plugin::name_owners::profile;
 
 use super::previous::Previous;
 use super::{Harm, Kind, Upgrade};
@@ -24,6 +24,8 @@ struct Shared<'a> {
     /// The name without the domain.
     name: &'a str,
     theirs: &'a DnsEntry,
+    /// Whether that host has claimed it.
+    is_owned: bool,
 }
 
 /// Returns a harm for each container or added name that is at risk.
@@ -31,28 +33,33 @@ pub(super) async fn find(
     upgrade: &Upgrade<'_>,
     previous: &Previous,
 ) -> Result<Vec<Harm>, CommandError> {
-    let Some(dns) = &previous.dns else {
+    let Some(dns) = previous.dns.as_ref().filter(|dns| dns.standbys.is_none()) else {
         return Ok(Vec::new());
     };
     let Upgrade { engine, paths, .. } = *upgrade;
     let hosts = previous.nicknames();
-    let claims = weave_dns::stored_claims(upgrade.store);
-    let is_settled = |id: &str, shared: &Shared<'_>| {
-        claims.contains(&(short_id(id).to_owned(), shared.theirs.name.clone()))
-    };
 
     let mut harms = Vec::new();
-    let mut shared = shared_names(&dns.entries, previous.mesh.id, &dns.domain);
+    let me = previous.mesh.id;
+    let claims = cached_records(&paths.peer_cache(), me, weave_mesh::Kind::CLAIM).into_iter();
+    let claims = claims.map(|(host, records)| (host, claimed_names(host, &records)));
+    let claims = BTreeMap::from_iter(claims);
+    let is_owned = |entry: &DnsEntry| {
+        let name = (entry.name.clone(), entry.segment.clone());
+        claims
+            .get(&entry.peer)
+            .is_some_and(|all| all.contains(&name))
+    };
+
+    let mut shared = shared_names(&dns.entries, me, &dns.domain, is_owned);
     for one in shared.remove(&None).unwrap_or_default() {
-        if !is_settled("", &one) {
-            let message = format!(
-                "the added name {} has other addresses on {}, and only one host would keep it",
-                one.name,
-                hosts.unique(one.theirs.peer)
-            );
-            let remedy = "add all its addresses on both hosts, or remove it on one";
-            harms.push(Harm::new(Kind::NameLost, one.name, message, remedy));
-        }
+        let message = format!(
+            "the added name {} has other addresses on {}, and only one host would keep it",
+            one.name,
+            hosts.unique(one.theirs.peer)
+        );
+        let remedy = "add all its addresses on both hosts, or remove it on one";
+        harms.push(Harm::new(Kind::NameLost, one.name, message, remedy));
     }
 
     let root = DataRoot::in_use(paths).unwrap_or_default().resolve(paths);
@@ -61,12 +68,10 @@ pub(super) async fn find(
             continue;
         };
         let stored = StoredContainer::read(&root, &container.id)?;
-        if let Some(holder) = data_holder(engine, &stored, &stored.labels).await {
-            let mut at_risk = Vec::from_iter(names);
-            at_risk
-                .retain(|one| is_claimed(one, &stored, &holder) && !is_settled(&container.id, one));
-            harms.extend(describe(&stored.name, &holder, at_risk, &hosts));
-        }
+        let profile = profile(&stored.name, &stored.labels, Some(&stored)).await;
+        let mut at_risk = Vec::from_iter(names);
+        at_risk.retain(|one| is_claimed(one, &stored, &profile));
+        harms.extend(describe(&stored.name, &profile, at_risk, &hosts));
     }
     Ok(harms)
 }
@@ -76,6 +81,7 @@ fn shared_names<'a>(
     entries: &'a [DnsEntry],
     me: PeerId,
     domain: &str,
+    is_owned: impl Fn(&DnsEntry) -> bool,
 ) -> BTreeMap<Option<&'a str>, Vec<Shared<'a>>> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for entry in entries {
@@ -93,7 +99,8 @@ fn shared_names<'a>(
         let is_rival = |one: &DnsEntry| {
             one.peer != me && (segment.is_some() || addresses(one.peer) != addresses(me))
         };
-        let Some(theirs) = entries.iter().copied().find(|one| is_rival(one)) else {
+        let rivals = entries.iter().copied().filter(|one| is_rival(one));
+        let Some(theirs) = rivals.min_by_key(|one| !is_owned(one)) else {
             continue;
         };
 
@@ -101,38 +108,52 @@ fn shared_names<'a>(
         let own = entries.iter().copied().filter(|one| one.peer == me);
         for container in BTreeSet::from_iter(own.map(|one| one.container.as_deref())) {
             let names = shared.entry(container).or_default();
-            names.push(Shared { name, theirs });
+            let is_owned = is_owned(theirs);
+            names.push(Shared {
+                name,
+                theirs,
+                is_owned,
+            });
         }
     }
     shared
 }
 
-/// Returns whether a container with data would compete for a name.
-fn is_claimed(shared: &Shared<'_>, stored: &StoredContainer, holder: &DataHolder) -> bool {
+/// Returns whether a container would compete for a name.
+fn is_claimed(shared: &Shared<'_>, stored: &StoredContainer, profile: &Profile) -> bool {
     let aliases = stored.aliases.values().flatten();
     let mut own = aliases.chain([&stored.name, &stored.hostname]);
-    if holder.is_replica && own.any(|name| name.eq_ignore_ascii_case(shared.name)) {
+    let is_own = own.any(|name| name.eq_ignore_ascii_case(shared.name));
+    let has_data = !profile.data.is_empty() && (profile.duty != Duty::Replica || !is_own);
+    if profile.duty == Duty::Task || !(has_data || shared.is_owned) {
         return false;
     }
 
     // Compose begins the name of a container with that of its project.
     let other = shared.theirs.container.as_deref().unwrap_or_default();
-    holder.service.as_ref().is_none_or(|(project, service)| {
-        !service.eq_ignore_ascii_case(shared.name) || other.starts_with(project.as_str())
+    let service = profile.service.as_ref().and_then(|one| one.split_once('/'));
+    service.is_none_or(|(project, service)| {
+        !service.eq_ignore_ascii_case(shared.name)
+            || other.starts_with(project)
+            || other == stored.name
     })
 }
 
 fn describe(
     container: &str,
-    holder: &DataHolder,
+    profile: &Profile,
     names: Vec<&Shared<'_>>,
     hosts: &Nicknames,
 ) -> Option<Harm> {
     let theirs = names.first()?.theirs;
+    let data = if profile.data.is_empty() {
+        "the latter".to_owned()
+    } else {
+        short_list(&profile.data)
+    };
     let message = format!(
-        "container {container} ({}) shares the name {} with {} on {}, and if that holds data too, \
-         the older of them would lose the name and all its clients to the newer",
-        holder.data,
+        "container {container} shares the name {} with {} on {}, and because of data in {data}, one \
+         of them would stand by and lose all its clients to the other",
         short_list(BTreeSet::from_iter(names.iter().map(|one| one.name))),
         theirs.container.as_deref().unwrap_or("its namesake"),
         hosts.unique(theirs.peer),
@@ -172,7 +193,7 @@ mod tests {
             entry(2, "primary", None, 6),
         ];
 
-        let shared = shared_names(&entries, entries[0].peer, "weave.local");
+        let shared = shared_names(&entries, entries[0].peer, "weave.local", |_| false);
         let names = Vec::from_iter(shared.values().flatten().map(|one| one.name));
         assert_eq!(names, ["primary", "db"]);
     }

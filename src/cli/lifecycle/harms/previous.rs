@@ -3,6 +3,7 @@
 use std::io;
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use weave_common::nicknames::Nicknames;
 use weave_common::types::PeerId;
 use weave_dns::DnsEntry;
@@ -39,6 +40,8 @@ pub(super) struct Peer {
 pub(super) struct Dns {
     pub(super) domain: String,
     pub(super) entries: Vec<DnsEntry>,
+    /// Present if the version decides on the owners of names as this one does.
+    pub(super) standbys: Option<IgnoredAny>,
 }
 
 impl Previous {

@@ -5,22 +5,22 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use weave_attach::{Attached, AttachedEndpoints};
 use weave_common::changes::copy_changes;
 use weave_common::lookup::short_id;
 use weave_common::types::{DnsName, SegmentId};
-use weave_dns::{Binding, Dns, LocalChanges, LocalContainer, SEARCH_FIRST, registered_name};
-use weave_docker::engine::EndpointSettings;
-use weave_docker::mirror::{
-    Container, ContainerChanges, Containers, Detail, Gwbridge, Mirror, Query,
+use weave_dns::{
+    Binding, Dns, LocalChanges, LocalContainer, Profile, SEARCH_FIRST, registered_name,
 };
+use weave_docker::engine::EndpointSettings;
+use weave_docker::mirror::{Container, ContainerChanges, Containers, Detail, Gwbridge, Query};
 use weave_gateway::OutsideAddresses;
-use weave_network::{Joined, JoinedEndpoints, Networks};
-use weave_services::AssignedVips;
+use weave_network::JoinedEndpoints;
 
+use super::dns_profiles::Profiles;
 use super::dns_tasks;
+use crate::subsystems::Subsystems;
 
 /// How long the first update waits for the containers' aliases and swarm's tasks. Until that update,
 /// other hosts keep the names from the daemon's previous run, and Docker is asked about local ones.
@@ -30,15 +30,12 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// The first update contains all containers, and later ones only those that have changed. Of the
 /// endpoints that Docker lists on our networks, only those that have joined count.
-pub(super) async fn watch(
-    mut docker: Mirror,
-    networks: Networks,
-    mut attached: watch::Receiver<AttachedEndpoints>,
-    mut outside: watch::Receiver<OutsideAddresses>,
-    mut vips: watch::Receiver<AssignedVips>,
-    mut names: Names,
-    dns: Dns,
-) {
+pub(super) async fn watch(daemon: Arc<Subsystems>, mut names: Names, dns: Dns) {
+    let (mut docker, networks) = (daemon.docker.clone(), &daemon.networks);
+    let mut attached = daemon.attachments.endpoints();
+    let mut outside = daemon.gateways.outside_addresses();
+    let mut vips = daemon.services.assigned_vips();
+    let mut profiles = Profiles::new(daemon.workloads.clone());
     if docker
         .containers
         .wait_for(Containers::is_known)
@@ -69,14 +66,22 @@ pub(super) async fn watch(
             copy_changes(&mut names.outside, &outside.borrow_and_update());
         }
         names.handle_containers(changes);
+        names.handle_profiles(profiles.update(&known, |one| names.is_ours(&one.id, one)));
 
         is_publishing = is_publishing
             || Instant::now() >= deadline
-            || (names.has_all_details() && known.knows_tasks());
+            || (names.has_all_details()
+                && known.knows_tasks()
+                && !known.running().any(|one| profiles.is_new(&one.id)));
         if is_publishing {
-            let tasks = dns_tasks::tasks(&known, &names.joined, &vips.borrow_and_update());
-            dns.set_tasks(tasks);
-            dns.update_containers(names.poll_changes());
+            let vips = vips.borrow_and_update().clone();
+            dns.set_tasks(dns_tasks::tasks(
+                &known,
+                &names.joined,
+                &vips,
+                &names.profiles,
+            ));
+            dns.update_containers(names.poll_changes(|id| profiles.is_new(id)));
         }
         docker.request(names.poll_queries());
 
@@ -87,6 +92,7 @@ pub(super) async fn watch(
                 names.handle_gwbridge(&docker.gwbridge.borrow_and_update());
                 changed
             }
+            () = profiles.changed() => Ok(()),
             changed = joined.changed() => changed,
             changed = vips.changed() => changed,
             changed = attached.changed() => {
@@ -103,7 +109,7 @@ pub(super) async fn watch(
 /// Returns the IDs of the containers that should not get new clients.
 fn unready(containers: &Containers) -> BTreeSet<String> {
     let all = containers.running();
-    let unready = all.filter(|container| !containers.state(container).is_ready());
+    let unready = all.filter(|container| !containers.stage(container).is_ready());
     unready.map(|container| container.id.clone()).collect()
 }
 
@@ -117,6 +123,8 @@ pub(super) struct Names {
     has_server: bool,
     containers: BTreeMap<String, Arc<Container>>,
     unready: BTreeSet<String>,
+    /// The profiles of the containers on our networks that have been examined.
+    profiles: BTreeMap<String, Profile>,
     /// Docker also lists the endpoint of a connect that has failed, whose address may by now belong
     /// to another container.
     joined: JoinedEndpoints,
@@ -137,6 +145,7 @@ impl Names {
             has_server,
             containers: BTreeMap::new(),
             unready: BTreeSet::new(),
+            profiles: BTreeMap::new(),
             joined: JoinedEndpoints::new(),
             networks: BTreeSet::new(),
             attached: AttachedEndpoints::new(),
@@ -162,6 +171,12 @@ impl Names {
     fn handle_unready(&mut self, unready: BTreeSet<String>) {
         self.changed.extend(&self.unready ^ &unready);
         self.unready = unready;
+    }
+
+    /// Replaces the profiles.
+    fn handle_profiles(&mut self, profiles: &BTreeMap<String, Profile>) {
+        let changes = copy_changes(&mut self.profiles, profiles);
+        self.changed.extend(changes.into_iter().map(|(id, _)| id));
     }
 
     /// Replaces the IDs of our networks.
@@ -208,10 +223,13 @@ impl Names {
         std::mem::take(&mut self.queries)
     }
 
-    /// Returns the current state of the containers that have changed since the previous call.
-    fn poll_changes(&mut self) -> LocalChanges {
+    /// Returns the current state of the containers that have changed since the previous call, except
+    /// those that `must_wait`.
+    fn poll_changes(&mut self, must_wait: impl Fn(&str) -> bool) -> LocalChanges {
+        let due = Vec::from_iter(self.changed.extract_if(.., |id| !must_wait(id)));
+
         let mut changes = LocalChanges::new();
-        for id in std::mem::take(&mut self.changed) {
+        for id in due {
             let container = self.local_container(&id);
             changes.insert(id, container);
         }
@@ -270,7 +288,12 @@ impl Names {
             ..LocalContainer::default()
         };
 
+        // A container on none of our networks has no name to lose.
+        if !self.is_ours(id, container) {
+            local.profile = Some(Profile::default());
+        }
         if let Some(detail) = &container.detail {
+            local.profile = self.profiles.get(id).cloned().or(local.profile);
             local.nameservers.clone_from(&detail.nameservers);
             local.has_dns_args = detail.dns_options.iter().any(|one| one == SEARCH_FIRST);
         }
@@ -292,11 +315,14 @@ impl Names {
 
         // Names are bound only to its addresses on our own networks.
         for attachment in &container.attachments {
-            let Some(Joined { segment, .. }) = self.joined.get(attachment.endpoint_id.as_str())
-            else {
+            let Some(joined) = self.joined.get(attachment.endpoint_id.as_str()) else {
                 continue;
             };
+            let segment = &joined.segment;
             local.segments.insert(segment.clone());
+            if !joined.resolves_names {
+                local.unresolved.insert(segment.clone());
+            }
             local.source_addresses.extend(attachment.addresses());
 
             let mut names = self.aliases(id, container, &attachment.endpoint_id);

@@ -72,7 +72,7 @@ fn answer_queries(names: &mut Names) {
 
 /// Applies the pending changes to `known`.
 fn apply_changes(names: &mut Names, known: &mut BTreeMap<String, LocalContainer>) {
-    for (id, container) in names.poll_changes() {
+    for (id, container) in names.poll_changes(|_| false) {
         match container {
             Some(container) => known.insert(id, container),
             None => known.remove(&id),
@@ -221,14 +221,14 @@ fn incremental_updates_converge_in_any_order() {
             apply_changes(&mut names, &mut known);
         }
         assert_eq!(known, expected, "{order:?}");
-        assert!(names.poll_changes().is_empty());
+        assert!(names.poll_changes(|_| false).is_empty());
         // Repeat the same input, then remove everything.
         names.handle_joined(&joined());
         names.handle_attached(&attached());
-        assert!(names.poll_changes().is_empty());
+        assert!(names.poll_changes(|_| false).is_empty());
         let ended = ContainerChanges::from([("d2d2d2".to_owned(), None)]);
         names.handle_containers(ended);
-        let changes = names.poll_changes();
+        let changes = names.poll_changes(|_| false);
         assert_eq!(changes, [("d2d2d2".to_owned(), None)].into());
         names.handle_attached(&AttachedEndpoints::new());
         names.handle_containers([("c1c1c1".to_owned(), None)].into());
