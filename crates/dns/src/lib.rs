@@ -66,13 +66,13 @@ use self::hold::Holds;
 use self::host::no_bridge_reason;
 pub use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
-pub use self::local::{LocalChanges, LocalContainer};
+pub use self::local::{LocalChanges, LocalContainer, Verdicts};
 pub use self::name::registered_name;
 pub use self::outbound::{ContainerPolicy, OutboundPolicy};
 use self::owners::Storage;
 pub use self::owners::record::claimed_names;
 pub use self::owners::{
-    Duty, Move, MoveError, NameTaken, NewContainer, Owner, Profile, Standby, Target, Verdicts,
+    Duty, Move, MoveError, NameTaken, NewContainer, Owner, Profile, Standby, Target,
 };
 pub use self::record::{Binding, can_read_records};
 pub use self::sandbox::{OtherNames, Sandbox, SandboxNetwork, Sandboxes};

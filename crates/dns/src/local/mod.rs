@@ -10,7 +10,7 @@ use weave_common::lookup::{self, short_id};
 use weave_common::types::{DnsName, SegmentId};
 use weave_mesh::Records;
 
-use super::owners::{Profile, Verdicts};
+use super::owners::Profile;
 use super::record::{Binding, Registration, Role};
 use super::{DnsError, NameRequest, qualify};
 
@@ -43,6 +43,9 @@ pub struct LocalContainer {
 
 /// Changed containers by ID. `None` means that the container has stopped.
 pub type LocalChanges = BTreeMap<String, Option<LocalContainer>>;
+
+/// Whether each local container stands by, by its ID. One that has not been judged yet is missing.
+pub type Verdicts = BTreeMap<String, bool>;
 
 /// A name added with `weave dns-add`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,8 @@
 
 use weave_common::types::SegmentId;
 
-use super::judge::{Decision, Profile, Request};
+use super::judge::{Decision, Request};
+use super::profile::Profile;
 use super::report::Owner;
 use crate::answer::Zone;
 use crate::local::{LocalContainer, own_names};

@@ -7,95 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use thiserror::Error;
-use weave_common::lookup::Ambiguous;
-use weave_common::nicknames::short_list;
 use weave_common::types::{DnsName, PeerId, SegmentId};
 
 use super::claim::{Claim, Key, MOVE_STEP, Tenure, project_of, project_of_name};
-use super::record::Candidate;
+use super::sites::{Site, only_one};
+use super::target::{Move, MoveError, Target};
 use crate::answer::Zone;
 use crate::name::registered_name;
-use crate::record::Role;
-
-/// A service or a container, on any host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
-    /// `PROJECT/SERVICE`, the name of a swarm service, or that of a container.
-    pub name: String,
-    /// The host, if the operator has named one.
-    pub host: Option<PeerId>,
-}
-
-/// A name that a command has moved, given or freed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Move {
-    /// The service or container that has it now, or had it last.
-    pub holder: String,
-    /// Its host, unless the name follows it to any.
-    pub host: Option<PeerId>,
-    /// The name, without the domain.
-    pub name: String,
-}
-
-/// The reason why a name cannot be moved or freed. Nothing has changed.
-#[derive(Debug, Error, PartialEq, Eq)]
-pub enum MoveError {
-    /// The target is not known.
-    #[error("no container or service {name} is running on this host or a reachable one; {hint}")]
-    Unknown {
-        /// The target.
-        name: String,
-        /// What the operator may have meant, or how to find that out.
-        hint: String,
-    },
-    /// The host that was named has no container of a service that is in use elsewhere.
-    #[error(
-        "that host has no container of {0}, so its clients would get nothing; start it there first, \
-         or stop it on its current host"
-    )]
-    NotThere(String),
-    /// The host that was named is not reachable.
-    #[error("cannot move a name to an unreachable host; see `weave status hosts`")]
-    Unreachable,
-    /// The target is on several hosts.
-    #[error("{name} is on several hosts; name one of them")]
-    SeveralHosts {
-        /// The target.
-        name: String,
-        /// Its hosts.
-        hosts: Vec<PeerId>,
-    },
-    /// The target stands for several services.
-    #[error(transparent)]
-    SeveralServices(#[from] Ambiguous),
-    /// The owner would claim the name again at once.
-    #[error("{0} still runs and has its data; stop it first, or move it with `weave dns-add`")]
-    StillServed(String),
-}
-
-/// The containers of a target on one host.
-#[derive(Debug, Default)]
-struct Site {
-    holder: String,
-    container: String,
-    is_running: bool,
-    /// Whether the host owns a name for them.
-    is_owner: bool,
-    /// Whether they are replicas of a service, so that a name can follow them to any host.
-    is_replicated: bool,
-    segments: BTreeSet<SegmentId>,
-    /// Their own names that they are denied.
-    wanted: BTreeSet<Key>,
-}
-
-impl Target {
-    /// Returns whether this is the name of a service, or of a container without one.
-    fn is(&self, holder: &str) -> bool {
-        // Swarm joins the stack and the service with an underscore.
-        holder == self.name || holder.replace('/', "_") == self.name
-    }
-}
 
 impl Zone {
     /// Moves the names that `target` stands by for to it or, if `name` is not one of them, gives it that.
@@ -121,7 +39,7 @@ impl Zone {
 
         // To give a service a further name must not move it to a copy.
         let is_move = name.is_none() || sites.values().any(is_wanted);
-        let is_serving = |site: &Site| site.wanted.is_empty();
+        let is_serving = |site: &Site| site.is_owner || site.wanted.is_empty();
         if !is_move && target.host.is_none() && sites.values().any(is_serving) {
             sites.retain(|_, site| is_serving(site));
         }
@@ -272,140 +190,6 @@ impl Zone {
         self.describe_moves(claims)
     }
 
-    /// Returns `target` by the name of its service, if it names a container that has one.
-    ///
-    /// A plain container takes precedence, because a project may give any name to one of its own.
-    pub(crate) fn identify(&self, target: &Target) -> Result<Target, MoveError> {
-        let claims = self.table.register.all();
-        let claims = claims.map(|claim| (claim.holder.as_str(), claim.container.as_str()));
-        let candidates = self.candidates().map(|(_, one)| one);
-        let candidates = candidates.map(|one| (one.holder.as_str(), one.container.as_str()));
-        let running = self.table.containers();
-        let running = running.map(|one| (one.holder(), one.container.unwrap_or_default()));
-        let known = BTreeSet::from_iter(claims.chain(candidates).chain(running));
-
-        let holders = |is_meant: &dyn Fn(&str, &str) -> bool| {
-            let meant = known.iter().filter(|(holder, name)| is_meant(holder, name));
-            BTreeSet::from_iter(meant.map(|(holder, _)| *holder))
-        };
-        for meant in [
-            holders(&|holder, _| holder == target.name),
-            holders(&|holder, container| target.is(holder) || container == target.name),
-        ] {
-            if let Some(holder) = only_one(target, meant)? {
-                let (name, host) = (holder.to_owned(), target.host);
-                return Ok(Target { name, host });
-            }
-        }
-
-        let similar = holders(&|holder, _| holder.rsplit('/').next() == Some(&target.name));
-        let hint = if similar.is_empty() {
-            "to list them, run `weave status`".to_owned()
-        } else {
-            format!("did you mean {}?", short_list(similar))
-        };
-        let name = target.name.clone();
-        Err(MoveError::Unknown { name, hint })
-    }
-
-    /// Describes a target on a host on which it has yet to start. That is only for one that has been
-    /// stopped, so that a mistyped host takes nothing down.
-    fn future_site(
-        &self,
-        target: &Target,
-        sites: &BTreeMap<PeerId, Site>,
-    ) -> Result<Site, MoveError> {
-        let mut site = Site::default();
-        let mut owners = BTreeSet::new();
-        for claim in self.table.register.all() {
-            if claim.tenure == Tenure::Host && claim.holder == target.name {
-                site.add(&claim.holder, &claim.container, claim.key.segment.clone());
-                site.wanted.insert(claim.key.clone());
-                owners.insert(claim.host);
-            }
-        }
-
-        if owners.len() != 1 || sites.values().any(|one| one.is_owner && one.is_running) {
-            return Err(MoveError::NotThere(target.name.clone()));
-        }
-        Ok(site)
-    }
-
-    /// Finds the containers of an [identified](Self::identify) target on the reachable hosts.
-    fn sites(&self, target: &Target) -> BTreeMap<PeerId, Site> {
-        let mut sites = BTreeMap::<_, Site>::new();
-        for claim in self.table.register.all() {
-            if claim.is_owned_by(claim.host) && claim.holder == target.name {
-                let site = sites.entry(claim.host).or_default();
-                site.add(&claim.holder, &claim.container, claim.key.segment.clone());
-                site.is_owner = true;
-            }
-        }
-
-        for (host, candidate) in self.candidates() {
-            let Candidate { key, holder, .. } = candidate;
-            if *holder == target.name {
-                let site = sites.entry(host).or_default();
-                site.add(holder, &candidate.container, key.segment.clone());
-                site.wanted
-                    .extend((!candidate.is_added).then(|| key.clone()));
-            }
-        }
-
-        let running = self.table.containers();
-        for entry in running.filter(|entry| entry.holder() == target.name) {
-            let site = sites.entry(entry.owner).or_default();
-            let (holder, container) = (entry.holder(), entry.container.unwrap_or_default());
-            let segment = entry.segment.and_then(|text| SegmentId::parse(text).ok());
-            site.add(holder, container, segment);
-            site.is_running = true;
-            site.is_replicated =
-                entry.service.is_some() && matches!(entry.role, Some(Role::Replica | Role::Task));
-        }
-
-        sites.retain(|host, _| self.owners.gossip.is_reachable(*host));
-        sites
-    }
-
-    /// Returns the candidates of this host and of the reachable ones.
-    pub(super) fn candidates(&self) -> impl Iterator<Item = (PeerId, &Candidate)> {
-        let own = self.owners.candidates.iter().flatten();
-        let own = own.map(|candidate| (self.owners.me, candidate));
-        own.chain(self.owners.gossip.candidates())
-    }
-
-    /// Chooses the site that the operator means. Repeating a command never chooses another.
-    fn choose(
-        &self,
-        target: &Target,
-        mut sites: BTreeMap<PeerId, Site>,
-        is_anywhere: bool,
-    ) -> Result<(PeerId, Site), MoveError> {
-        let me = self.owners.me;
-        let has_other_copy = sites.iter().any(|(host, one)| *host != me && !one.is_owner);
-        let is_meant = |site: &Site| site.is_running || site.is_owner || !has_other_copy;
-
-        if let Some(named) = target.host {
-            sites.retain(|host, _| *host == named);
-        } else if sites.get(&me).is_some_and(is_meant) {
-            sites.retain(|host, _| *host == me);
-        } else if sites.values().any(|site| site.is_running) && !sites.contains_key(&me) {
-            sites.retain(|_, site| site.is_running);
-        }
-
-        if sites.len() > 1 && !is_anywhere {
-            return Err(MoveError::SeveralHosts {
-                name: target.name.clone(),
-                hosts: sites.into_keys().collect(),
-            });
-        }
-        let chosen = sites.pop_first();
-        chosen.ok_or_else(|| MoveError::Unknown {
-            name: target.name.clone(),
-            hint: "start it first, or append @HOST".to_owned(),
-        })
-    }
-
     /// Returns the keys by which a site gets `name` on its networks.
     ///
     /// If that is a service of the site's own project, other projects keep theirs.
@@ -504,28 +288,6 @@ impl Zone {
         });
         BTreeSet::from_iter(moves).into_iter().collect()
     }
-}
-
-impl Site {
-    fn add(&mut self, holder: &str, container: &str, segment: Option<SegmentId>) {
-        holder.clone_into(&mut self.holder);
-        container.clone_into(&mut self.container);
-        self.segments.extend(segment);
-    }
-}
-
-/// Returns the only one of the `holders` that a target may mean, if there is any.
-fn only_one<'a>(
-    target: &Target,
-    mut holders: BTreeSet<&'a str>,
-) -> Result<Option<&'a str>, Ambiguous> {
-    if holders.len() > 1 {
-        return Err(Ambiguous {
-            reference: target.name.clone(),
-            choices: holders.into_iter().map(str::to_owned).collect(),
-        });
-    }
-    Ok(holders.pop_first())
 }
 
 /// What becomes of the other names of a service that loses one.

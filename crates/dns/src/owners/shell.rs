@@ -1,6 +1,5 @@
 //! Connects the owners of names to the clock and the disk, and offers them to the other crates.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
@@ -16,6 +15,7 @@ use weave_common::warnings::Warning;
 use super::stored::{self, DOCUMENT, Memory};
 use super::{Move, NameTaken, NewContainer, Target};
 use crate::answer::Zone;
+use crate::local::Verdicts;
 use crate::{Dns, DnsError};
 
 /// Delay before the claims are saved again after a failure.
@@ -27,9 +27,6 @@ const PAUSE_FACTOR: u32 = 20;
 
 /// The longest such pause.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
-
-/// Whether each local container stands by, by its ID. One that has not been judged yet is missing.
-pub type Verdicts = BTreeMap<String, bool>;
 
 /// The file with the claims, and what wakes the tasks that maintain them.
 #[derive(Debug)]
