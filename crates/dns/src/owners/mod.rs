@@ -11,8 +11,7 @@
 //! Every host stores all claims (`register.rs`), and helps to spread them (`gossip.rs`). From them, it
 //! decides which names its own containers get (`judge.rs`), and it checks the names of other hosts
 //! too, in case those have not heard the news. All of that is sans-IO, and `settle.rs` drives it.
-//! `shell.rs` adds the clock and
-//! the disk.
+//! `shell.rs` adds the clock and the disk.
 
 mod admission;
 pub(crate) mod claim;

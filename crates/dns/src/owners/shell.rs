@@ -161,6 +161,9 @@ impl Dns {
     /// Returns the warnings and outages about the containers that stand by.
     pub fn standby_warnings(&self, nicknames: impl FnOnce() -> Nicknames) -> Vec<Warning> {
         if self.shared.read(Zone::standbys).is_empty() {
+            // Reading the lookups forgets the old ones, which would otherwise pile up.
+            self.shared
+                .read(|zone| zone.table.claimed_lookups.recent(Instant::now()));
             return Vec::new();
         }
         let nicknames = nicknames();
