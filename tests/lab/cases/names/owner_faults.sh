@@ -53,6 +53,7 @@ lab poweron 3
 wait_for 60 weave 3 dns-lookup db
 expect_exit 1 'exit status: 1'
 lab poweron 1
-wait_for 60 shows_standby 3 fresh@host1
+# Once the status reports the former host1 as missing, two hosts have that name, and it shows the ID.
+wait_for 60 shows_standby 3 'fresh@(host1|[0-9a-f]{10})'
 stays 2 name_leads_to db "$(address 3 fresh app)" 3
 assert_eq "$(d 1 ps -q -f name=fresh | wc -l)" 1 'running copies'
