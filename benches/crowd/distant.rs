@@ -79,7 +79,7 @@ fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr, u64)]
         addresses: vec![SocketAddr::new(host.address, PORT)],
         instance: identity.instance(),
         proof: None,
-        chosen: vec![host.address],
+        preferred: vec![host.address],
     };
     let mut records = vec![(PeerInfo::key(), info.encode())];
     for (peer, address, instance) in links {

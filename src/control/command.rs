@@ -103,9 +103,6 @@ pub(crate) enum Command {
     /// Loads and applies the settings that can change without a restart. The response is empty.
     #[command(skip)]
     Reload,
-    /// Lets the current routes replace the chosen networks that are down. The response is empty.
-    #[command(skip)]
-    ChooseNetworks,
     /// Exits, so that the plugin's supervisor starts the installed executable. There is no response:
     /// the connection closes once this daemon has stopped.
     #[command(skip)]

@@ -99,10 +99,6 @@ impl Control for Executor {
             }
             Command::Password(command) => self.password(command).await,
             Command::Reload => self.reload().await,
-            Command::ChooseNetworks => {
-                run_blocking(|| self.daemon.mesh.choose_networks_again());
-                Ok(Vec::new())
-            }
             Command::Restart => self.restart().await,
             Command::Toggle { component, on } => {
                 let is_on = self.toggle(component, on)?;

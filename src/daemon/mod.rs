@@ -231,7 +231,7 @@ async fn build(
         durable: context.store.clone(),
         runtime: context.runtime_store.clone(),
     };
-    let transport = prepare_transport(context, &stores, &mesh).await;
+    let transport = prepare_transport(context, &stores).await;
     tasks.spawn(namespace_pin::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
@@ -344,17 +344,13 @@ async fn build(
 }
 
 /// Restores the filter for VXLAN senders, and returns the configuration of the transports.
-async fn prepare_transport(
-    context: &DaemonContext,
-    stores: &Stores,
-    mesh: &Mesh,
-) -> weave_transport::Config {
+async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> weave_transport::Config {
     let settings = &context.settings;
 
     let mut rules = VxlanRules::new(settings.port.vxlan());
-    rules.resume().await;
+    let former_exits = rules.resume().await;
 
-    let mut encryption = encryption_settings(settings, *mesh.has_key().borrow());
+    let mut encryption = encryption_settings(settings);
     let former_senders = vxlan_senders::restore_filter(
         &mut encryption,
         &rules,
@@ -369,13 +365,12 @@ async fn prepare_transport(
         vxlan_port: settings.port.vxlan(),
         encryption,
         former_senders,
+        former_exits,
     }
 }
 
-/// Only a swarm has no key. A generated one in its settings still asks for encryption.
-fn encryption_settings(settings: &weave_config::Settings, has_key: bool) -> EncryptionSettings {
+fn encryption_settings(settings: &weave_config::Settings) -> EncryptionSettings {
     EncryptionSettings {
-        encrypt: has_key || settings.password.is_some(),
         trusted: settings.trusted_subnets.clone(),
     }
 }
@@ -389,19 +384,10 @@ fn start_forwarding(
 ) {
     let mut loaded = daemon.loaded.subscribe();
     let (sender, encryption) = tokio::sync::watch::channel(transport.encryption.clone());
-    let mut has_key = daemon.mesh.has_key();
     tasks.spawn(async move {
-        loop {
-            // The mesh holds its lock while it sends, so this must not keep the value borrowed.
-            let is_keyed = *has_key.borrow_and_update();
-            let current = encryption_settings(&loaded.borrow_and_update().settings, is_keyed);
+        while loaded.changed().await.is_ok() {
+            let current = encryption_settings(&loaded.borrow_and_update().settings);
             sender.send_replace(current);
-
-            tokio::select! {
-                Ok(()) = loaded.changed() => {}
-                Ok(()) = has_key.changed() => {}
-                else => return,
-            }
         }
     });
 
@@ -630,6 +616,7 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
         version: crate::VERSION.to_owned(),
         bind: settings.host,
         data_path: certificates.data_path(),
+        trusted: settings.trusted_subnets.clone(),
         port: settings.port.control(),
         password: settings.password.clone(),
         swarm: certificates.swarm(),

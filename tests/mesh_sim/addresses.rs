@@ -1,4 +1,4 @@
-//! The choice of addresses, among hosts that have a public interface and an unreliable VPN.
+//! The choice of addresses, among hosts that have a public interface and an unreliable, trusted VPN.
 
 use weave_mesh::addresses::{Host, Interface, Route};
 
@@ -56,7 +56,7 @@ impl Vpn {
         let mut add = |name: &str, address, is_vpn| {
             let interface = Interface {
                 addresses: vec![address],
-                master: None,
+                is_port: false,
                 is_vpn,
             };
             host.interfaces.insert(name.to_owned(), interface);
@@ -96,6 +96,7 @@ impl Sim {
     fn configure(&mut self, index: usize, settings: &Settings) {
         let state = &mut self.nodes[index].state;
         state.handle_data_path(settings.explicit);
+        state.handle_trusted(vec!["100.64.0.0/10".parse().unwrap()]);
         state.handle_targets(settings.targets.clone(), self.now);
         self.check_host(index);
     }
@@ -122,12 +123,8 @@ impl Sim {
     }
 
     fn reboot_with(&mut self, index: usize, settings: &Settings) {
-        let stored = serde_json::to_string(self.nodes[index].state.chosen_networks()).unwrap();
         self.nodes[index].cached.clear();
         self.restart(index, &Setup::default(), false);
-
-        let chosen = serde_json::from_str(&stored).unwrap();
-        self.nodes[index].state.restore_networks(chosen);
         self.configure(index, settings);
     }
 
@@ -152,9 +149,9 @@ impl Sim {
                 .filter(|(id, _)| node.reachable.contains(id))
             {
                 let path = node.state.choices().paths.get(peer);
-                let is_confined = path.is_none_or(|path| {
-                    reported[&(index, *peer)] == Some(path.remote)
-                        && path.interfaces.iter().eq(["wg0"])
+                let plaintext = path.filter(|path| !path.exits.is_empty());
+                let is_confined = plaintext.is_none_or(|path| {
+                    reported[&(index, *peer)] == Some(path.remote) && path.exits.iter().eq(["wg0"])
                 });
                 assert!(is_confined, "seed {}: {index} has {path:?}", self.seed);
             }
@@ -167,7 +164,7 @@ impl Sim {
             for other in (0..self.nodes.len()).filter(|other| *other != index) {
                 let path = &node.state.choices().paths[&self.nodes[other].id];
                 let is_back = path.remote == vpn_address(other).ip()
-                    && !path.is_down()
+                    && !path.exits.is_empty()
                     && path.detour.is_none();
                 assert!(is_back, "seed {}: {index} has {path:?}", self.seed);
             }

@@ -1,9 +1,10 @@
-//! Keeps VXLAN packets on the network that the operator chose.
+//! Keeps VXLAN packets on the interfaces that have a trusted address.
 //!
 //! When a VPN stops, the default route takes over at once, and would carry plaintext to the public
 //! link. Only the kernel can prevent that in time, and while the daemon is not running.
 
 use std::collections::BTreeSet;
+use std::ffi::CStr;
 use std::net::IpAddr;
 use std::{io, slice};
 
@@ -12,7 +13,7 @@ use weave_linux::ip_version::IpVersion;
 use weave_linux::nftables::packet::UDP;
 use weave_linux::nftables::{
     ChainKind, Element, Field, Hook, KeyType, NAT_PRIORITY_STEP, NftError, PRIORITY_FILTER,
-    PRIORITY_SOURCE_NAT, Rule, keys,
+    PRIORITY_SOURCE_NAT, Rule, address, keys,
 };
 
 use super::tables::{self, Rules, UNDERLAY};
@@ -23,11 +24,14 @@ const TRANSLATED_SET: &str = "translated";
 const FILTER_CHAIN: &str = "postrouting";
 const SOURCE_CHAIN: &str = "source";
 
+/// Pairs of a destination and the name of an interface by which VXLAN may leave for it.
+pub type Exits = BTreeSet<(IpAddr, String)>;
+
 /// Where VXLAN packets may leave this host, and with which source address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Confinement {
-    /// The only pairs of a destination and the name of an interface that are allowed.
-    pub exits: BTreeSet<(IpAddr, String)>,
+    /// The only ways out that are allowed.
+    pub exits: Exits,
     /// The address that the operator gave this host.
     pub source: Option<IpAddr>,
     /// The destinations for which the kernel would select another source address.
@@ -62,10 +66,17 @@ pub fn delete_stale_flows(port: u16, confinement: &Confinement) -> io::Result<()
     })
 }
 
-/// Returns whether the table of a previous daemon is still in effect.
-pub fn is_installed() -> bool {
-    let mut families = IpVersion::BOTH.into_iter().map(IpVersion::family);
-    families.all(|family| keys(family, UNDERLAY, EXITS_SET).is_ok())
+/// Returns the exits of a previous daemon, if its table is still in effect.
+pub fn installed_exits() -> Option<Exits> {
+    let mut exits = Exits::new();
+    for version in IpVersion::BOTH {
+        for key in keys(version.family(), UNDERLAY, EXITS_SET).ok()? {
+            let (to, name) = key.split_at(key.len().checked_sub(libc::IFNAMSIZ)?);
+            let name = CStr::from_bytes_until_nul(name).ok()?.to_string_lossy();
+            exits.insert((address(to)?, name.into_owned()));
+        }
+    }
+    Some(exits)
 }
 
 /// Adds the rules for one version of IP.
@@ -147,9 +158,9 @@ mod tests {
                 source: Some([10, 0, 0, 1].into()),
                 translated: peers.into(),
             };
-            assert!(!is_installed());
+            assert_eq!(installed_exits(), None);
             confine(6784, &confinement).unwrap();
-            assert!(is_installed());
+            assert_eq!(installed_exits().as_ref(), Some(&confinement.exits));
 
             let socket = UdpSocket::bind("[::]:0").unwrap();
             let send = |payload: &[u8], port| {

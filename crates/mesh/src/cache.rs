@@ -279,7 +279,6 @@ mod tests {
             nickname: "host1".to_owned(),
             version: "3".to_owned(),
             addresses: Vec::new(),
-            data_path: None,
             discovery: true,
             conn_limit: 10,
             forget_after: Duration::MAX,

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use weave_common::paths::Paths;
 use weave_common::peer_address::PeerAddress;
 use weave_common::types::{PeerId, Secret};
@@ -30,6 +31,8 @@ pub struct MeshConfig {
     pub bind: Option<IpAddr>,
     /// The address that the swarm uses for this host's containers. `bind` takes precedence.
     pub data_path: Option<IpAddr>,
+    /// The subnets in which this host allows plaintext.
+    pub trusted: Vec<IpNet>,
     /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
     pub port: u16,
     /// The shared password with which peers authenticate each other, unless it has been rotated.
@@ -70,6 +73,7 @@ impl Default for MeshConfig {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bind: None,
             data_path: None,
+            trusted: Vec::new(),
             port: DEFAULT_PORT,
             password: None,
             swarm: Swarm::None,
@@ -98,8 +102,6 @@ pub struct MeshStateConfig {
     pub version: String,
     /// The addresses to advertise, in order of preference.
     pub addresses: Vec<SocketAddr>,
-    /// The address that the operator gave this host, if any.
-    pub data_path: Option<IpAddr>,
     /// Whether to dial peers that are discovered through gossip.
     pub discovery: bool,
     /// Maximum number of concurrent sessions.

@@ -161,7 +161,7 @@ fn records() {
         addresses: vec![address("192.0.2.1:6783")],
         instance: 300,
         proof: Some(proof),
-        chosen: vec![[192, 0, 2, 2].into()],
+        preferred: vec![[192, 0, 2, 2].into()],
     };
     assert_format("record/peer", &peer, PeerInfo::encode, PeerInfo::decode);
     let link = LinkInfo {

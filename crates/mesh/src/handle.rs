@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
@@ -185,11 +186,6 @@ impl Mesh {
         });
     }
 
-    /// Subscribes to whether this host authenticates with a key, as opposed to a swarm certificate.
-    pub fn has_key(&self) -> watch::Receiver<bool> {
-        self.lock().has_key.subscribe()
-    }
-
     /// Sets whether this peer is leaving permanently. If so, the others [forget](Self::forget) it
     /// within seconds of its becoming unreachable. A restart withdraws the announcement.
     pub fn set_leaving(&self, is_leaving: bool) {
@@ -286,16 +282,15 @@ impl Mesh {
         }
     }
 
-    /// Subscribes to the chosen addresses. They change before the events that follow from them.
+    /// Subscribes to the paths to the peers. They change before the events that follow from them.
     pub fn choices(&self) -> watch::Receiver<Choices> {
         self.lock().choices.subscribe()
     }
 
-    /// Lets the current routes replace the [chosen networks](crate::addresses) that are down, if
-    /// the hosts answer by them within the next 30 seconds.
-    pub fn choose_networks_again(&self) {
+    /// Sets the subnets in which this host allows plaintext.
+    pub fn set_trusted(&self, subnets: Vec<IpNet>) {
         self.change(|shell| {
-            shell.state.choose_networks_again(Instant::now());
+            shell.state.handle_trusted(subnets);
             shell.check_host(Host::read());
         });
     }

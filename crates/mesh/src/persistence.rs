@@ -5,10 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use weave_common::store::{Discard, Document, Report, Store, StoreError, migration};
+use weave_common::store::{Discard, Document, Report, Store, StoreError};
 use weave_common::warnings::{Code, Warning, WarningSource};
 
-use super::addresses::{self, ChosenNetworks};
 use super::dial::KnownPeer;
 use super::session::membership::{Proof, Removed};
 use super::trust::Trust;
@@ -18,12 +17,6 @@ use crate::session::identity::Identity;
 const PEERS: Document<Vec<KnownPeer>, Discard> = Document::new("known-peers").holding(
     "its list of known hosts",
     "name any that are missing with `weave connect`",
-);
-
-/// The chosen networks. Without them, they are chosen as at the first launch.
-const CHOSEN: Document<ChosenNetworks, Discard> = Document::new("chosen-networks").holding(
-    "its choice of the networks between the hosts",
-    "run `weave launch` while your VPN or private network is up",
 );
 
 /// The swarm membership state. Without it, removed nodes are admitted again.
@@ -45,7 +38,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct PersistentState {
     pub(super) peers: Vec<KnownPeer>,
-    pub(super) chosen: ChosenNetworks,
     /// The start counter. The next instance must use a higher value.
     pub(super) epoch: u64,
     pub(super) membership: StoredMembership,
@@ -74,15 +66,8 @@ impl PersistentState {
             };
         };
 
-        if let Some(chosen) = addresses::migrate_paths(store, CHOSEN.name())
-            && let Err(error) = migration::replace(store, &CHOSEN, &chosen)
-        {
-            tracing::warn!(%error, "failed to migrate the chosen networks");
-        }
-
         Self {
             peers: PEERS.load(store),
-            chosen: CHOSEN.load(store),
             membership: MEMBERSHIP.load(store),
             trust: TRUST.load(store).ok(),
             ..Self::default()
@@ -97,7 +82,6 @@ impl PersistentState {
             return Identity::replace(store);
         }
         PEERS.save(store, &self.peers)?;
-        CHOSEN.save(store, &self.chosen)?;
         identity.save(self.epoch, store)?;
         MEMBERSHIP.save(store, &self.membership)
     }

@@ -74,13 +74,11 @@ pub(super) struct Shell {
     pub(super) stored_rotation: watch::Sender<Option<RotationId>>,
     /// The keys of the password in the settings.
     configured_keys: Option<PasswordKeys>,
-    /// Whether this host authenticates with a key, as opposed to a swarm certificate.
-    pub(super) has_key: watch::Sender<bool>,
     /// The credentials with which peers can join. They are stored together with the lapsed peers.
     accepted: BTreeSet<Credential>,
     /// The unresolved targets, watched by the resolver task.
     pub(super) configured: watch::Sender<TargetsBySource>,
-    /// The chosen addresses, which are updated before the events that follow from them.
+    /// The paths to the peers, which are updated before the events that follow from them.
     pub(super) choices: watch::Sender<Choices>,
     warnings: Warnings,
     pub(super) unwritable_state: WarningSource,
@@ -137,7 +135,6 @@ impl Shell {
             persistent: watch::Sender::new(persistent),
             stored_rotation: watch::Sender::new(passwords.rotation()),
             configured_keys,
-            has_key: watch::Sender::new(passwords.current().is_some()),
             accepted,
             configured: watch::Sender::new(config.targets.iter().cloned().collect()),
             choices: watch::Sender::default(),
@@ -165,8 +162,10 @@ impl Shell {
         }
         shell.renew_membership();
 
-        let stored = shell.persistent.borrow().chosen.clone();
-        shell.state.restore_networks(stored);
+        shell
+            .state
+            .handle_data_path(shell.config.explicit_address());
+        shell.state.handle_trusted(shell.config.trusted.clone());
         shell.check_host(Host::read());
 
         if let Some(cache) = &shell.config.cache {
@@ -291,7 +290,6 @@ impl Shell {
 
         self.persistent
             .send_modify(|persistent| persistent.trust = trust);
-        self.has_key.send_replace(passwords.current().is_some());
         Arc::make_mut(&mut self.credentials).passwords = passwords.clone();
         passwords
     }
@@ -493,7 +491,7 @@ impl Shell {
             self.counters.lock().sessions += 1;
         }
 
-        // A VPN that has just started must be chosen before this peer announces itself.
+        // A VPN that has just started must be known before this peer announces itself.
         if !self.state.has_address(session.local.ip()) {
             self.check_host(Host::read());
         }
@@ -740,8 +738,6 @@ impl Shell {
 
         self.choices
             .send_if_modified(|choices| update(choices, self.state.choices()));
-        self.persistent
-            .send_if_modified(|stored| update(&mut stored.chosen, self.state.chosen_networks()));
         if self.config.bind.is_none_or(|ip| ip.is_unspecified()) {
             self.state.advertise_all(self.credentials.details.port, now);
         }
@@ -786,7 +782,6 @@ fn state_config(
         nickname: config.nickname.clone(),
         version: config.version.clone(),
         addresses: Vec::from_iter(config.bind.map(|ip| SocketAddr::new(ip, port))),
-        data_path: config.explicit_address(),
         discovery: config.discovery,
         conn_limit: config.conn_limit,
         forget_after: FORGET_AFTER,

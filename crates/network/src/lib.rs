@@ -40,7 +40,7 @@ pub use self::status::{
     EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
     TransportStatus,
 };
-pub use self::transport::{EncryptionSettings, PathFault, SelectedTransport, Transport, is_within};
+pub use self::transport::{EncryptionSettings, PathFault, SelectedTransport, Transport};
 
 /// How [`HOST`](weave_common::types::HOST) appears in messages.
 const EXPOSED: &str = "`weave expose`";

@@ -30,8 +30,7 @@ pub(super) fn start(
         id: PeerId::from_bytes([1; 16]),
         nickname: "host1".to_owned(),
         encryption: EncryptionSettings {
-            encrypt: false,
-            trusted: Vec::new(),
+            trusted: vec![ipnet::IpNet::default()],
         },
         mtu: None,
         multicast: false,

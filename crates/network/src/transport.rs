@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weave_mesh::addresses::is_public;
+use weave_common::subnet::is_within;
 
 /// The transport that carries frames to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,11 +69,8 @@ impl fmt::Display for PathFault {
 }
 
 /// The settings that decide where frames may be sent in plaintext.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EncryptionSettings {
-    /// Whether traffic to private addresses is encrypted too. Only a swarm without a password
-    /// leaves it in plaintext.
-    pub encrypt: bool,
     /// The subnets on which this host allows plaintext, provided that the other host does too.
     pub trusted: Vec<IpNet>,
 }
@@ -81,35 +78,22 @@ pub struct EncryptionSettings {
 impl EncryptionSettings {
     /// Returns whether VXLAN can be used at all, and segments therefore need VXLAN devices.
     pub fn allows_vxlan(&self) -> bool {
-        !self.encrypt || !self.trusted.is_empty()
+        !self.trusted.is_empty()
     }
 
     /// Returns whether this host allows plaintext to `address`. The peer must allow it too.
     pub fn allows_vxlan_to(&self, address: IpAddr) -> bool {
-        !self.protects(address) || is_within(&self.trusted, address)
+        is_within(&self.trusted, address)
     }
+}
 
-    /// Returns whether traffic to or from `address` is encrypted unless its subnet is trusted.
-    pub fn protects(&self, address: IpAddr) -> bool {
-        self.encrypt || is_public(address)
-    }
-
-    /// Returns the transport to use for a peer at `address` until probe results are available.
-    pub(super) fn initial_transport(&self, address: Option<IpAddr>) -> SelectedTransport {
-        let transport = if self.encrypt || address.is_some_and(is_public) {
-            Transport::Tunnel
-        } else {
-            Transport::Vxlan
-        };
-        SelectedTransport {
-            transport,
+impl SelectedTransport {
+    /// Returns the transport to use for a peer until probe results are available.
+    pub(super) fn initial() -> Self {
+        Self {
+            transport: Transport::Tunnel,
             reason: "no probe response yet".to_owned(),
             fault: None,
         }
     }
-}
-
-/// Returns whether any of `subnets` contains `address`.
-pub fn is_within(subnets: &[IpNet], address: IpAddr) -> bool {
-    subnets.iter().any(|subnet| subnet.contains(&address))
 }

@@ -37,8 +37,6 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 /// Whether traffic to a peer may be unencrypted, given the settings of both hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlaintextPermission {
-    /// Both hosts are nodes of a swarm at private addresses, so encryption is not required.
-    Private,
     /// Both hosts trust the subnet between them.
     Trusted,
     /// Neither host trusts the subnet.
@@ -47,31 +45,24 @@ pub(super) enum PlaintextPermission {
     LocalTrustOnly,
     /// Only the peer trusts the subnet.
     RemoteTrustOnly,
-    /// The network that the operator chose has no route to the peer.
+    /// The addresses are trusted, but the route between them uses another interface.
     OffNetwork,
-    /// The peer has no address on a network that the operator chose for both hosts.
-    NoSharedNetwork,
 }
 
 impl PlaintextPermission {
     /// Derives the permission from the settings of both hosts.
-    pub(super) const fn of(needs_trust: bool, we_trust: bool, they_trust: bool) -> Self {
-        match (needs_trust, we_trust, they_trust) {
-            (false, ..) => Self::Private,
-            (true, true, true) => Self::Trusted,
-            (true, true, false) => Self::LocalTrustOnly,
-            (true, false, true) => Self::RemoteTrustOnly,
-            (true, false, false) => Self::Forbidden,
+    pub(super) const fn of(we_trust: bool, they_trust: bool) -> Self {
+        match (we_trust, they_trust) {
+            (true, true) => Self::Trusted,
+            (true, false) => Self::LocalTrustOnly,
+            (false, true) => Self::RemoteTrustOnly,
+            (false, false) => Self::Forbidden,
         }
-    }
-
-    const fn lacks_network(self) -> bool {
-        matches!(self, Self::OffNetwork | Self::NoSharedNetwork)
     }
 
     /// Returns whether frames may be sent unencrypted.
     pub(super) const fn allows(self) -> bool {
-        matches!(self, Self::Private | Self::Trusted)
+        matches!(self, Self::Trusted)
     }
 }
 
@@ -87,7 +78,7 @@ pub(super) struct Evidence {
     pub plaintext: PlaintextPermission,
     /// The peer's underlay address, if it has a directly reachable one.
     pub address: Option<IpAddr>,
-    /// Whether that address is on a chosen network, and has worked before.
+    /// Whether that address is the preferred one, and has worked before.
     pub has_worked: bool,
     /// Whether the tunnel reaches the peer at an address that the peer does not have.
     pub is_behind_nat: bool,
@@ -108,7 +99,7 @@ impl Evidence {
         }
     }
 
-    /// Returns whether the tunnel has had to leave the chosen network.
+    /// Returns whether the tunnel has had to leave the preferred address.
     fn takes_detour(&self) -> bool {
         self.has_worked && self.is_elsewhere()
     }
@@ -127,10 +118,6 @@ impl Evidence {
 /// Why a transport was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// Encryption is not required, and VXLAN works.
-    VxlanWorks,
-    /// Encryption is not required, and VXLAN has yet to be probed.
-    Unprobed,
     /// Both hosts trust the subnet, and VXLAN works.
     TrustedSubnet,
     /// Plaintext is not permitted.
@@ -149,7 +136,7 @@ pub(super) enum Reason {
     NoAddress,
     /// The peer is behind a NAT, which only the tunnel can traverse.
     ThroughNat,
-    /// The chosen network does not reach the peer, but the tunnel does at this address.
+    /// The preferred address does not answer, but the tunnel does at this address.
     Detour(IpAddr),
     /// The peer is reachable only through this relay.
     Relayed(PeerId),
@@ -184,8 +171,6 @@ impl Reason {
         } = config;
 
         match self {
-            Self::VxlanWorks => format!("the addresses are private and UDP {vxlan_port} is open"),
-            Self::Unprobed => "no probe response yet".to_owned(),
             Self::TrustedSubnet => "both hosts trust the subnet".to_owned(),
             Self::Encrypted(PlaintextPermission::LocalTrustOnly) => {
                 "the other host does not trust the subnet".to_owned()
@@ -194,13 +179,10 @@ impl Reason {
                 "only the other host trusts the subnet".to_owned()
             }
             Self::Encrypted(PlaintextPermission::OffNetwork) => {
-                "the chosen network does not reach that host".to_owned()
-            }
-            Self::Encrypted(PlaintextPermission::NoSharedNetwork) => {
-                "the two hosts share no chosen network".to_owned()
+                "no interface with a trusted address leads to that host".to_owned()
             }
             Self::Detour(to) => {
-                format!("the chosen network does not reach that host; the tunnel uses {to}")
+                format!("the preferred address does not answer; the tunnel uses {to}")
             }
             Self::Encrypted(_) => "the subnet is not trusted".to_owned(),
             Self::NoVxlan => "this host cannot use VXLAN".to_owned(),
@@ -216,7 +198,7 @@ impl Reason {
             Self::NoAddress => "the other host has no known address".to_owned(),
             Self::ThroughNat => "the other host is behind a NAT".to_owned(),
             Self::Relayed(relay) => format!("traffic is relayed via {}", name(relay)),
-            Self::OverTcp => format!("UDP is blocked; the tunnel uses TCP {port}"),
+            Self::OverTcp => "UDP is blocked; the tunnel uses TCP".to_owned(),
             Self::Unreachable => {
                 format!("the other host does not respond on UDP {port} or UDP {vxlan_port}")
             }
@@ -234,19 +216,6 @@ pub(super) struct Choice {
 }
 
 impl Choice {
-    /// Returns the choice for a peer without probe results, if it must replace the `reported` one.
-    pub(super) fn unprobed(plaintext: PlaintextPermission, reported: Option<Self>) -> Option<Self> {
-        let has_lacked_network = reported.is_some_and(
-            |choice| matches!(choice.reason, Reason::Encrypted(before) if before.lacks_network()),
-        );
-        let choice = match plaintext {
-            PlaintextPermission::Private => Self::vxlan(Reason::Unprobed),
-            other => Self::tunnel(Reason::Encrypted(other)),
-        };
-        let is_needed = plaintext.lacks_network() || has_lacked_network;
-        (is_needed && reported != Some(choice)).then_some(choice)
-    }
-
     const fn vxlan(reason: Reason) -> Self {
         Self {
             transport: Transport::Vxlan,
@@ -296,8 +265,11 @@ impl Chooser {
         choice
     }
 
-    pub(super) const fn has_choice(&self) -> bool {
-        self.choice.is_some()
+    /// Gives up VXLAN at once, whatever the tunnel's probes say. Returns the new choice.
+    pub(super) fn leave_network(&mut self) -> Choice {
+        let choice = Choice::tunnel(Reason::Encrypted(PlaintextPermission::OffNetwork));
+        self.choice = Some(choice);
+        choice
     }
 
     /// Returns the next time at which the choice can change without new evidence.
@@ -326,10 +298,8 @@ impl Chooser {
 
     /// Chooses for a peer that requires encryption. Only the reason is in question.
     fn choose_encrypted(&self, evidence: &Evidence, now: Instant) -> Option<Choice> {
-        let is_unshared = evidence.plaintext == PlaintextPermission::NoSharedNetwork;
         let reason = match evidence.tunnel {
             PathState::Direct(to) if evidence.takes_detour() => Reason::Detour(to.ip()),
-            PathState::Direct(_) if evidence.is_behind_nat && is_unshared => Reason::ThroughNat,
             PathState::Direct(_) => Reason::Encrypted(evidence.plaintext),
             PathState::Relayed(via) => Reason::Relayed(via),
             PathState::OverTcp => Reason::OverTcp,
@@ -355,11 +325,7 @@ impl Chooser {
         }
 
         let Some(objection) = self.vxlan_objection(evidence, now) else {
-            let reason = match evidence.plaintext {
-                PlaintextPermission::Trusted => Reason::TrustedSubnet,
-                _ => Reason::VxlanWorks,
-            };
-            return Some(Choice::vxlan(reason));
+            return Some(Choice::vxlan(Reason::TrustedSubnet));
         };
 
         // VXLAN has a fault, so use the tunnel if it works, and report the most telling reason.
@@ -406,7 +372,7 @@ impl Chooser {
         if evidence.address.is_some() && evidence.vxlan_replies() {
             // The hold-down is pointless without an alternative.
             let reason = match objection {
-                Reason::VxlanUnstable => Reason::VxlanWorks,
+                Reason::VxlanUnstable => Reason::TrustedSubnet,
                 fault => fault,
             };
             return Some(Choice::vxlan(reason));
@@ -418,11 +384,7 @@ impl Chooser {
             return None;
         }
 
-        let transport = match (self.choice, evidence.address) {
-            (Some(previous), _) => previous.transport,
-            (None, Some(_)) => Transport::Vxlan,
-            (None, None) => Transport::Tunnel,
-        };
+        let transport = self.choice.map_or(Transport::Tunnel, |one| one.transport);
         Some(Choice {
             transport,
             reason: Reason::Unreachable,
@@ -451,7 +413,7 @@ impl Chooser {
 
         // The hold-down applies only to switching back, not to the first choice.
         let healthy_for = now.saturating_duration_since(alive_since.max(intact_since));
-        let untried = Reason::Encrypted(PlaintextPermission::NoSharedNetwork);
+        let untried = Reason::Encrypted(PlaintextPermission::Forbidden);
         let is_first = self.choice.is_some_and(|choice| choice.reason == untried);
         if self.uses(Transport::Tunnel) && !is_first && healthy_for < VXLAN_HOLD_DOWN {
             return Some(Reason::VxlanUnstable);
@@ -486,7 +448,7 @@ mod tests {
     fn evidence(since: Option<Instant>) -> Evidence {
         Evidence {
             reached_since: Some(Instant::now() - FIRST_PROBE_TIMEOUT * 2),
-            plaintext: PlaintextPermission::Private,
+            plaintext: PlaintextPermission::Trusted,
             address: Some(address()),
             has_worked: false,
             is_behind_nat: false,
@@ -526,7 +488,7 @@ mod tests {
         let again = chooser.handle_evidence(&back, due).unwrap();
         assert_eq!(
             (again.transport, again.reason),
-            (Transport::Vxlan, Reason::VxlanWorks)
+            (Transport::Vxlan, Reason::TrustedSubnet)
         );
     }
 
@@ -558,7 +520,7 @@ mod tests {
         for we_trust in [false, true] {
             for they_trust in [false, true] {
                 let mut evidence = evidence(Some(start));
-                evidence.plaintext = PlaintextPermission::of(true, we_trust, they_trust);
+                evidence.plaintext = PlaintextPermission::of(we_trust, they_trust);
                 for tunnel in [PathState::Down, direct(), relayed()] {
                     evidence.tunnel = tunnel;
                     let mut chooser = Chooser::default();
@@ -660,7 +622,7 @@ mod tests {
         assert_eq!(chooser.handle_evidence(&evidence(None), start), None);
         let later = start + MAX_PROBE_SKEW / 2;
         let choice = chooser.handle_evidence(&evidence(Some(later)), later);
-        assert_eq!(choice.unwrap().reason, Reason::VxlanWorks);
+        assert_eq!(choice.unwrap().reason, Reason::TrustedSubnet);
     }
 
     #[test]

@@ -39,6 +39,7 @@ pub mod vxlan_senders;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weave_firewall::vxlan_egress::Exits;
 use weave_network::EncryptionSettings;
 
 pub use self::shell::run;
@@ -56,4 +57,6 @@ pub struct Config {
     pub encryption: EncryptionSettings,
     /// The hosts that the VXLAN filter allowed when the daemon started.
     pub former_senders: BTreeSet<IpAddr>,
+    /// The ways by which VXLAN could leave when the daemon started.
+    pub former_exits: Exits,
 }

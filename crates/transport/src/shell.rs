@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep_until, timeout};
 use tracing::{debug, error, info};
+use weave_common::task::run_blocking;
 use weave_common::tick;
 use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning, WarningSource, Warnings};
@@ -201,6 +202,7 @@ impl Shell {
             vxlan_senders::restore_filter(&mut encryption, rules, known, &self.failed_filter).await;
 
         publish_trust(&self.mesh, &encryption.trusted);
+        run_blocking(|| self.mesh.set_trusted(encryption.trusted.clone()));
         self.networks.set_encryption(encryption.clone());
         self.selector
             .handle_encryption(encryption, senders, Instant::now());
@@ -423,8 +425,7 @@ impl Shell {
                     _ => Code::TUNNEL_FAILED,
                 };
                 let warning = Warning::new(code, error.to_string(), error.remedy());
-                let is_needed = self.selector.config.encryption.encrypt;
-                self.failed_tunnel.set(warning.outage_if(is_needed));
+                self.failed_tunnel.set(warning.outage());
             }
         }
     }

@@ -10,7 +10,9 @@ use proptest::prelude::*;
 use weave_common::types::PeerId;
 use weave_mesh::addresses::{Choices, Path};
 use weave_mesh::gossip::records::PeerInfo;
-use weave_mesh::{Kind, MeshEvent, MeshStatus, PeerStatus, Presence};
+use weave_mesh::{
+    ConnectionState, ConnectionStatus, Kind, MeshEvent, MeshStatus, PeerStatus, Presence,
+};
 use weave_network::record::Record;
 use weave_network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
 use weave_tunnel::{PathState, PeerPaths, Usage};
@@ -40,19 +42,19 @@ struct Host {
     connections: Vec<Action>,
     mapping: Option<SocketAddr>,
     links: Vec<PeerId>,
+    sessions: Vec<ConnectionStatus>,
 }
 
 impl Host {
+    /// Unless it must `encrypt`, the host and its peers trust each other's addresses.
     fn new(id: PeerId, encrypt: bool) -> Self {
         let config = Config {
             address: None,
             port: 7000,
             vxlan_port: 7001,
-            encryption: EncryptionSettings {
-                encrypt,
-                trusted: Vec::new(),
-            },
+            encryption: trusting(if encrypt { Vec::new() } else { private() }),
             former_senders: BTreeSet::from([FORMER]),
+            former_exits: BTreeSet::new(),
         };
         let now = Instant::now();
         let mut host = Self {
@@ -67,6 +69,7 @@ impl Host {
             connections: Vec::new(),
             mapping: None,
             links: Vec::new(),
+            sessions: Vec::new(),
         };
         host.selector.handle_mesh_event(MeshEvent::Current, now);
         host.reach(PEER, ADDRESS);
@@ -74,15 +77,15 @@ impl Host {
         host
     }
 
-    /// Makes a peer reachable on the chosen network.
+    /// Makes a peer reachable at its preferred address.
     fn reach(&mut self, peer: PeerId, address: IpAddr) {
         let local = [10, 0, 0, 1].into();
         let path = Path {
             remote: address,
-            local,
-            interfaces: ["eth0".to_owned()].into(),
+            local: Some(local),
+            exits: ["eth0".to_owned()].into(),
             route_source: Some(local),
-            has_worked: false,
+            is_listed: false,
             detour: None,
         };
         self.choices.paths.insert(peer, path);
@@ -94,11 +97,17 @@ impl Host {
             addresses: vec![(address, 7000).into()],
             instance: 1,
             proof: None,
-            chosen: vec![address],
+            preferred: vec![address],
         };
         let records = [("", info.encode())].into_iter().collect();
         let event = MeshEvent::records(peer, Kind::PEER, &records, Presence::Reachable);
         self.selector.handle_mesh_event(event, self.now);
+
+        if self.selector.config.encryption.allows_vxlan() {
+            let records = [("", private().encode())].into_iter().collect();
+            let event = MeshEvent::records(peer, Kind::TRUST, &records, Presence::Reachable);
+            self.selector.handle_mesh_event(event, self.now);
+        }
 
         let address = Some(address);
         let event = MeshEvent::Reachable { peer, address };
@@ -210,7 +219,7 @@ impl Host {
             generated: false,
             waiting: Vec::new(),
             targets: Vec::new(),
-            connections: Vec::new(),
+            connections: self.sessions.clone(),
             peers: vec![
                 peer(ME, [10, 0, 0, 1]),
                 peer(PEER, [172, 16, 2, 2]),
@@ -230,8 +239,11 @@ impl Host {
 }
 
 fn trusting(trusted: Vec<ipnet::IpNet>) -> EncryptionSettings {
-    let encrypt = true;
-    EncryptionSettings { encrypt, trusted }
+    EncryptionSettings { trusted }
+}
+
+fn private() -> Vec<IpNet> {
+    Vec::from(["10.0.0.0/8", "172.16.0.0/12"].map(|subnet| subnet.parse().unwrap()))
 }
 
 fn direct(to: SocketAddr) -> PathState {
@@ -245,10 +257,11 @@ fn warns(host: &Host, text: &str) -> bool {
 }
 
 #[test]
-fn traffic_is_encrypted_while_the_chosen_network_is_down() {
+fn traffic_is_encrypted_while_the_preferred_network_is_down() {
     let choose = |host: &mut Host, detour: Option<IpAddr>| {
         let path = host.choices.paths.get_mut(&PEER).unwrap();
-        path.route_source = detour.is_none().then_some(path.local);
+        path.route_source = path.local.filter(|_| detour.is_none());
+        path.exits = BTreeSet::from_iter(detour.is_none().then(|| "eth0".to_owned()));
         path.detour = detour;
         host.selector.handle_choices(host.choices.clone());
         host.wait(SECOND * 10);
@@ -291,21 +304,76 @@ fn traffic_is_encrypted_while_the_chosen_network_is_down() {
 }
 
 #[test]
-fn a_peer_without_a_shared_network_is_encrypted_without_a_warning() {
+fn a_peer_without_a_path_is_encrypted_without_a_warning() {
     let mut host = Host::new(ME, false);
     host.selector.handle_choices(Choices::default());
-    host.run_actions();
-    assert_eq!(host.last().0, Transport::Tunnel);
     host.path(PEER, direct((ADDRESS, 7000).into()));
     host.wait(SECOND * 10);
-    let reason = "the two hosts share no chosen network";
-    assert_eq!(host.last(), (Transport::Tunnel, reason));
+    assert_eq!(host.last().0, Transport::Tunnel);
     assert!(host.exits.is_empty() && host.probed.is_empty() && !warns(&host, ""));
 
     // The peer was only slow to publish its address, so VXLAN needs no hold-down.
     host.reach(PEER, ADDRESS);
     host.find(true, true);
     assert_eq!(host.last().0, Transport::Vxlan);
+}
+
+#[test]
+fn another_interface_carries_no_frames_until_a_probe_is_answered_by_it() {
+    for has_restarted in [false, true] {
+        let mut host = Host::new(ME, false);
+        host.find(true, true);
+        assert_eq!(host.last().0, Transport::Vxlan);
+        if has_restarted {
+            let config = Config {
+                former_exits: host.exits.clone(),
+                ..host.selector.config.clone()
+            };
+            host.selector = PathSelector::new(ME, config);
+            let event = MeshEvent::Reachable {
+                peer: PEER,
+                address: Some(ADDRESS),
+            };
+            let trust = [("", private().encode())].into_iter().collect();
+            let trust = MeshEvent::records(PEER, Kind::TRUST, &trust, Presence::Reachable);
+            for event in [event, trust, MeshEvent::Current] {
+                host.selector.handle_mesh_event(event, host.now);
+            }
+        }
+
+        host.choices.paths.get_mut(&PEER).unwrap().exits = ["wan0".to_owned()].into();
+        host.selector.handle_choices(host.choices.clone());
+        host.share();
+        assert_eq!(host.last().0, Transport::Tunnel);
+        assert!(host.exits.is_empty());
+
+        host.wait(SECOND * 30);
+        assert_eq!(host.exits, [(ADDRESS, "wan0".to_owned())].into());
+        assert_eq!(host.last().0, Transport::Tunnel);
+        host.find(true, true);
+        host.wait(SECOND * 6);
+        assert_eq!(host.last().0, Transport::Vxlan);
+    }
+}
+
+#[test]
+fn the_tcp_fallback_dials_the_port_of_the_session() {
+    for forwarded in ["172.16.2.2:443", "127.0.0.1:2222"] {
+        let address = forwarded.parse().unwrap();
+        let mut host = Host::new(OTHER, true);
+        host.sessions.push(ConnectionStatus {
+            address,
+            outbound: true,
+            state: ConnectionState::Established,
+            reason: String::new(),
+            peer: Some(PEER),
+            nickname: None,
+            rtt: None,
+            retry_in: None,
+        });
+        host.wait(SECOND * 3);
+        assert_eq!(host.connections, [Action::Connect(PEER, address)]);
+    }
 }
 
 #[test]
@@ -383,8 +451,7 @@ fn vxlan_is_probed_on_shared_segments_and_selected_when_it_works() {
     assert_eq!(host.probed[&PEER].size, 1464);
     host.path(PEER, direct_to_own_address());
     host.find(true, true);
-    let reason = "the addresses are private and UDP 7001 is open";
-    assert_eq!(host.last(), (Transport::Vxlan, reason));
+    assert_eq!(host.last().0, Transport::Vxlan);
     host.selector.handle_shared(SharedPeers::new());
     host.run_actions();
     assert!(host.probed.is_empty() && host.paths.is_empty());
@@ -634,7 +701,7 @@ fn stalled_peer_keeps_vxlan_whichever_probe_fails_first() {
 }
 
 #[test]
-fn password_disables_vxlan_probes_and_selects_the_tunnel() {
+fn without_trust_vxlan_is_not_probed_and_the_tunnel_is_selected() {
     let mut host = Host::new(ME, true);
     host.path(PEER, direct_to_own_address());
     assert!(host.probed.is_empty());
@@ -645,10 +712,10 @@ fn password_disables_vxlan_probes_and_selects_the_tunnel() {
 }
 
 #[test]
-fn with_a_password_vxlan_is_probed_where_both_hosts_trust_the_subnet() {
+fn vxlan_is_probed_where_both_hosts_trust_the_subnet() {
     let mut host = Host::new(ME, true);
     let subnets = |subnet: &str| -> Vec<IpNet> { vec![subnet.parse().unwrap()] };
-    host.selector.config.encryption.trusted = subnets("172.16.2.0/24");
+    host.selector.config.encryption.trusted = private();
     host.wait(SECOND);
     assert!(host.probed.is_empty());
     host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());
@@ -665,9 +732,8 @@ fn a_subnet_that_becomes_trusted_is_probed_before_vxlan_counts_as_blocked() {
     host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());
     host.wait(SECOND * 10);
 
-    let trusted = subnets("172.16.2.0/24");
     host.selector
-        .handle_encryption(trusting(trusted), BTreeSet::new(), host.now);
+        .handle_encryption(trusting(private()), BTreeSet::new(), host.now);
     host.run_actions();
     assert!(!host.last().1.contains("blocked"));
     host.find(true, true);
@@ -700,7 +766,7 @@ fn tunnel_falls_back_to_tcp_when_udp_is_blocked() {
         let over_tcp = PathState::OverTcp;
         host.path(PEER, over_tcp);
         host.wait(SECOND * 2);
-        let reason = "UDP is blocked; the tunnel uses TCP 7000";
+        let reason = "UDP is blocked; the tunnel uses TCP";
         assert_eq!(host.last(), (Transport::Tunnel, reason));
         assert_eq!(host.chosen.len(), 1);
         // The peer restarts, or is partitioned without the kernel noticing.

@@ -1,11 +1,11 @@
-//! Installs the rules for VXLAN, so that no address is allowed unless it is confined as chosen.
+//! Installs the rules for VXLAN, so that no address is allowed unless it is confined to its exits.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tracing::{debug, error};
 use weave_common::task::blocking;
-use weave_firewall::vxlan_egress::{self, Confinement};
+use weave_firewall::vxlan_egress::{self, Confinement, Exits};
 use weave_firewall::vxlan_filter;
 
 /// The rules for one VXLAN port.
@@ -30,10 +30,14 @@ impl VxlanRules {
 
     /// Blocks VXLAN until the peers' paths are known, unless the previous daemon's rules still
     /// apply. After a reboot, the filter allows the former peers before their VPN has started.
-    pub async fn resume(&mut self) {
-        if !blocking(vxlan_egress::is_installed).await {
-            self.confine(Confinement::default(), &BTreeSet::new()).await;
+    ///
+    /// Returns the exits that those rules allow.
+    pub async fn resume(&mut self) -> Exits {
+        if let Some(exits) = blocking(vxlan_egress::installed_exits).await {
+            return exits;
         }
+        self.confine(Confinement::default(), &BTreeSet::new()).await;
+        Exits::new()
     }
 
     /// Replaces the confinement, given the `senders` that the filter should allow. If that fails,
@@ -43,7 +47,7 @@ impl VxlanRules {
 
         let (port, wanted) = (self.port, confinement.clone());
         if let Err(error) = blocking(move || vxlan_egress::confine(port, &wanted)).await {
-            debug!(%error, "blocking VXLAN, because it cannot be confined to the chosen network");
+            debug!(%error, "blocking VXLAN, because it cannot be confined to its interfaces");
             self.rejected = Some(confinement);
         } else {
             self.update_flows(confinement).await;

@@ -33,18 +33,10 @@ pub async fn restore_filter(
     };
 
     // Without the filter, VXLAN cannot be limited to the trusted subnets, so none is trusted.
-    let (message, remedy) = if encryption.encrypt {
-        (
-            format!("ignoring WEAVE_TRUSTED_SUBNETS: failed to filter VXLAN senders: {error}"),
-            "enable NF_TABLES in the kernel, and restart the daemon; until then all traffic is \
-             encrypted",
-        )
-    } else {
-        (
-            format!("failed to filter VXLAN senders, so any host can inject frames: {error}"),
-            "enable NF_TABLES in the kernel and restart the daemon, or set a password",
-        )
-    };
+    let message =
+        format!("ignoring WEAVE_TRUSTED_SUBNETS: failed to filter VXLAN senders: {error}");
+    let remedy = "enable NF_TABLES in the kernel, and restart the daemon; until then all traffic is \
+                  encrypted";
 
     // A host that never uses VXLAN does not miss the filter.
     if encryption.allows_vxlan() {

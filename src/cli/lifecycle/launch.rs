@@ -832,7 +832,6 @@ impl<'a> Launcher<'a> {
             components.network = Some((self.engine, settings.default_subnet()));
         }
         components.wait(client).await?;
-        client.command(&Command::ChooseNetworks).await?;
 
         let has_new_password = settings.password.is_some()
             && self.before.version.is_some()

@@ -39,11 +39,11 @@ pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
 /// Describes whether a password is set, and what follows from that.
 fn password(mesh: &MeshStatus) -> &'static str {
     if mesh.generated {
-        "generated: only paired hosts can join; container traffic is encrypted"
+        "generated: only paired hosts can join"
     } else if mesh.password {
-        "set: container traffic is encrypted"
+        "set: hosts that know it can join"
     } else {
-        "not set: only nodes of this swarm can join; traffic is encrypted between public addresses, and with `-o encrypted`"
+        "not set: only nodes of this swarm can join"
     }
 }
 

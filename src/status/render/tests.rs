@@ -91,7 +91,7 @@ node2  direct, VXLAN  192.0.2.2  412 µs  0 %
 
  Version:  3.0.0, up 1d 2h
     Host:  node1 (0101010101)
-Password:  set: container traffic is encrypted
+Password:  set: hosts that know it can join
    Hosts:  2 (2 reachable), including this one
 Networks:  web
   Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup; outbound for 1 container

@@ -19,7 +19,7 @@ const ANYWHERE: [IpAddr; 2] = [
 pub type RouteLookup<'a> = &'a dyn Fn(IpAddr) -> Option<Route>;
 
 /// What `ip route get` shows for an address.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
     /// The source address.
     pub source: IpAddr,
@@ -43,8 +43,8 @@ pub struct Host {
 pub struct Interface {
     /// Its addresses with their prefix lengths, primary ones first.
     pub addresses: Vec<IpNet>,
-    /// The bridge or bond that it is a port of.
-    pub master: Option<String>,
+    /// Whether it is a port of a bridge or a bond.
+    pub is_port: bool,
     /// Whether it is a WireGuard, TUN or TAP device.
     pub is_vpn: bool,
 }
@@ -66,10 +66,9 @@ impl Host {
                     || link.name.starts_with(UPLINK_BRIDGE)
                     || interfaces::is_docker_bridge(&link.name);
                 if !is_internal {
-                    let master = link.master.and_then(|index| links.get(&index));
                     let interface = Interface {
                         addresses: Vec::new(),
-                        master: master.map(|master| master.name.clone()),
+                        is_port: link.master.is_some(),
                         is_vpn: matches!(link.kind.as_str(), "wireguard" | "tun"),
                     };
                     host.interfaces.insert(link.name.clone(), interface);
@@ -96,21 +95,28 @@ impl Host {
 
     /// Returns whether a route could move from one interface to another.
     pub(crate) fn has_several_uplinks(&self) -> bool {
-        let uplinks = self.interfaces.values().filter(|one| one.master.is_none());
+        let uplinks = self.interfaces.values().filter(|one| !one.is_port);
         uplinks.count() > 1
     }
 
-    /// Returns whether one of the interfaces with these names has `address`.
-    pub(super) fn has_on(&self, names: &BTreeSet<String>, address: IpAddr) -> bool {
-        let mut named = names.iter().filter_map(|name| self.interfaces.get(name));
-        named.any(|interface| interface.has(address))
+    /// Returns the addresses of the interface with this name.
+    pub(super) fn addresses_on(&self, name: &str) -> impl Iterator<Item = IpAddr> + use<'_> {
+        let interface = self.interfaces.get(name).into_iter();
+        interface.flat_map(|one| &one.addresses).map(IpNet::addr)
     }
 
-    /// Adds the bridges and bonds that have taken over from any of these interfaces.
-    pub(super) fn with_masters(&self, names: &BTreeSet<String>) -> BTreeSet<String> {
-        let named = names.iter().filter_map(|name| self.interfaces.get(name));
-        let masters = named.filter_map(|interface| interface.master.clone());
-        masters.chain(names.iter().cloned()).collect()
+    /// Returns whether a route uses the network on which this host has the address `own`.
+    pub(super) fn leads_through(&self, route: &Route, own: IpAddr) -> bool {
+        if self.internal.contains(&own) {
+            return true;
+        }
+
+        // A lease on another link can repeat the address, and then it names no network.
+        let mut holders = self.interfaces.iter().filter(|(_, one)| one.has(own));
+        match (holders.next(), holders.next()) {
+            (Some((name, _)), None) => self.interfaces_beside(route).contains(name),
+            _ => false,
+        }
     }
 
     /// Returns the interfaces of a route, and those that share the subnet of its source with them,
@@ -139,7 +145,7 @@ impl Host {
 }
 
 impl Interface {
-    pub(super) fn has(&self, address: IpAddr) -> bool {
+    fn has(&self, address: IpAddr) -> bool {
         self.addresses.iter().any(|net| net.addr() == address)
     }
 }

@@ -28,8 +28,8 @@ pub struct PeerInfo {
     pub instance: u64,
     /// The proof of the host's swarm membership.
     pub proof: Option<Proof>,
-    /// The peer's addresses on its [chosen networks](crate::addresses), in order of preference.
-    pub chosen: Vec<IpAddr>,
+    /// The addresses at which the peer [prefers](crate::addresses) to be reached, best first.
+    pub preferred: Vec<IpAddr>,
 }
 
 impl PeerInfo {
@@ -46,7 +46,7 @@ impl PeerInfo {
     /// Decodes a record value. Returns `None` if it is malformed or has an unknown format.
     pub fn decode(value: &[u8]) -> Option<Self> {
         let mut info: Self = codec::decode(FORMAT, value).ok()?;
-        info.chosen.truncate(MAX_ADDRESSES);
+        info.preferred.truncate(MAX_ADDRESSES);
         Some(info)
     }
 

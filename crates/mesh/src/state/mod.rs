@@ -29,7 +29,7 @@ pub use self::rotation::RotateError;
 use super::absent::Absent;
 pub use super::action::Action;
 use super::action::Actions;
-use super::addresses::{AddressChooser, Answer, Choices};
+use super::addresses::{AddressChooser, Choices};
 use super::cache::Cache;
 pub use super::config::MeshStateConfig;
 pub use super::dial::KnownPeer;
@@ -144,12 +144,10 @@ pub struct MeshState {
 
     chooser: AddressChooser,
     choices: Choices,
-    /// The handshakes that the chooser has yet to see. Their sessions may have been duplicates.
-    answers: BTreeMap<PeerId, Answer>,
-    /// Whether this host's networks must be chosen again.
+    /// The peers with a session that the chooser has yet to see.
+    newly_connected: BTreeSet<PeerId>,
+    /// Whether all paths must be chosen again.
     is_choice_outdated: bool,
-    /// Whether to dial the addresses that would name a network if they answered.
-    are_trials_due: bool,
 
     started_at: Instant,
     persist_at: Option<Instant>,
@@ -199,11 +197,10 @@ impl MeshState {
             peers,
             absent,
             problems: Problems::default(),
-            chooser: AddressChooser::new(now),
+            chooser: AddressChooser::default(),
             choices: Choices::default(),
-            answers: BTreeMap::new(),
+            newly_connected: BTreeSet::new(),
             is_choice_outdated: true,
-            are_trials_due: false,
             started_at: now,
             persist_at: None,
             housekeeping_at: now + HOUSEKEEPING_INTERVAL,
@@ -664,7 +661,7 @@ impl MeshState {
         link.is_replacement = self.ends_detour(&link);
 
         let peer = link.peer();
-        self.answers.insert(peer, paths::answer(&link));
+        self.newly_connected.insert(peer);
         let was_reachable = self.router.topology().reaches(peer);
         self.offer_keyring(conn, link.session());
         self.broadcast.add_session(conn, &link, was_reachable);
@@ -927,7 +924,7 @@ impl MeshState {
             addresses: self.config.addresses.clone(),
             instance: self.config.instance,
             proof: self.members.proof().cloned(),
-            chosen: self.chooser.published(),
+            preferred: self.chooser.preferred().to_vec(),
         };
         self.publish_own(PeerInfo::key(), Some(info.encode()), now);
     }
@@ -1196,7 +1193,7 @@ impl MeshState {
         self.repeat_unreachable(now);
         self.router.optimise(now);
         if self.housekeeping_rounds.is_multiple_of(RETURN_ROUNDS) {
-            self.retry_chosen_addresses(now);
+            self.retry_preferred_addresses(now);
         }
 
         let has_neighbours = !self.sessions.active().is_empty();

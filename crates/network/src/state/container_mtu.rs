@@ -29,11 +29,14 @@ pub(super) fn of_network(
     segment: &SegmentId,
 ) -> u16 {
     let (underlay, destination) = widest_path(local, peers, segment);
-    let mut largest = if local.config.encryption.encrypt || network.options.encrypted {
-        mtu::through_tunnel(underlay.into(), destination)
-    } else {
-        mtu::through_vxlan(underlay.into(), destination)
-    };
+    let mut largest = mtu::through_tunnel(underlay.into(), destination);
+
+    // Running containers may have the MTU of VXLAN, and their largest datagrams would not reach a
+    // neighbour with a smaller one.
+    let of_vxlan = mtu::through_vxlan(underlay.into(), destination);
+    if is_in_use(local, peers, segment, of_vxlan) {
+        largest = of_vxlan;
+    }
 
     if let Some(configured) = network.options.mtu.or(local.config.mtu) {
         largest = largest.min(configured);
@@ -45,6 +48,13 @@ pub(super) fn of_network(
         largest = largest.max(mtu::MIN_IPV6);
     }
     largest
+}
+
+/// Returns whether a local container on a segment has this MTU, or all those of another host.
+fn is_in_use(local: &LocalHost, peers: &Peers, segment: &SegmentId, mtu: u16) -> bool {
+    let mut hosts = peers.on_segment(segment);
+    local.endpoints_on(segment).any(|one| one.mtu == Some(mtu))
+        || hosts.any(|(_, peer)| peer.segments.get(segment).is_some_and(|one| one.mtu == mtu))
 }
 
 /// Returns the MTU of a segment's devices, which must suit all its networks, or `None` if this host

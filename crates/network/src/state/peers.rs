@@ -343,12 +343,8 @@ impl Peer {
 
     /// Returns the next hop for the peer, or `None` if it has no transport or no address for VXLAN.
     pub(super) fn via(&self, id: PeerId, encryption: &EncryptionSettings) -> Option<Via> {
-        let transport = match self.allowed_transport(encryption) {
-            Some(selected) => selected.transport,
-            None => encryption.initial_transport(self.address).transport,
-        };
-
-        match transport {
+        let selected = self.allowed_transport(encryption);
+        match selected.map_or(Transport::Tunnel, |selected| selected.transport) {
             Transport::Vxlan => self.address.map(Via::Vxlan),
             Transport::Tunnel => Some(Via::Tunnel(id)),
             Transport::None => None,

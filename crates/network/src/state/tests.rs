@@ -142,7 +142,6 @@ fn an_encrypted_network_uses_the_tunnel_alone_on_all_its_hosts() {
     }
     let segments = one.state.view().status().segments;
     assert!(segments[0].encrypted);
-    assert!(segments[0].mtu < two.state.view().status().segments[0].mtu);
 }
 
 #[test]
@@ -339,9 +338,9 @@ fn hosts_have_the_same_vni_and_refuse_a_network_that_would_share_one() {
 }
 
 #[test]
-fn with_a_password_nothing_goes_in_the_clear() {
+fn without_trust_nothing_goes_in_the_clear() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    one.state.local.config.encryption.encrypt = true;
+    one.state.local.config.encryption.trusted.clear();
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
@@ -397,7 +396,6 @@ fn frames_wait_until_it_is_known_whether_a_peer_wants_encryption() {
 fn a_peer_that_leaves_a_trusted_subnet_gets_no_plaintext() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.state.local.config.encryption = EncryptionSettings {
-        encrypt: true,
         trusted: vec!["192.168.77.0/24".parse().unwrap()],
     };
     one.network("n1", "10.5.0.0/16");
@@ -442,7 +440,6 @@ fn the_selected_transport_is_used_and_survives_a_restart() {
 fn vxlan_resumes_after_a_restart_only_if_still_trusted() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     let trusted = |subnet: &str| EncryptionSettings {
-        encrypt: true,
         trusted: vec![subnet.parse().unwrap()],
     };
     one.state.local.config.encryption = trusted("192.168.77.0/24");
@@ -478,7 +475,7 @@ fn only_peers_on_a_common_segment_are_reported() {
     exchange(&mut one, &mut two);
     exchange(&mut one, &mut three);
     let shared = |host: &Host| host.shared_peers();
-    assert_eq!(shared(&one), SharedPeers::from([(two.id, 1450)]));
+    assert_eq!(shared(&one), SharedPeers::from([(two.id, 1418)]));
     one.state.handle_delete_network(&"n1".parse().unwrap());
     let actions = one.actions();
     assert!(actions.contains(&Action::Share(SharedPeers::new())));
@@ -498,11 +495,11 @@ fn the_mtu_is_that_of_the_narrower_end_less_the_overhead() {
     one.network("n1", "10.5.0.0/16");
     one.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
     one.join("n1", "e1", "/ns/a");
-    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1450);
+    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1418);
     two.state.handle_path_mtus(1400, BTreeMap::new());
     two.network("n2", "10.5.0.0/16");
     exchange(&mut one, &mut two);
-    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1350);
+    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1318);
     // An existing container keeps its larger MTU until it is removed.
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
@@ -510,6 +507,26 @@ fn the_mtu_is_that_of_the_narrower_end_less_the_overhead() {
     assert_eq!(*one.forwarding().flood, tunnel);
     one.state.handle_delete_endpoint(&"e1".parse().unwrap());
     assert_eq!(*one.forwarding().flood, BTreeSet::from([two.via()]));
+}
+
+#[test]
+fn a_network_keeps_the_mtu_of_vxlan_while_a_container_has_it() {
+    let (mut one, mut two) = (Host::new(1), Host::new(2));
+    for host in [&mut one, &mut two] {
+        host.network("n1", "10.5.0.0/16");
+        let address = format!("10.5.0.{}/16", host.number);
+        host.endpoint("n1", "e1", &address).unwrap();
+    }
+    one.state.handle_path_mtus(1532, BTreeMap::new());
+    assert_eq!(one.join("n1", "e1", "/ns/a").port.mtu, 1450);
+    one.state.handle_path_mtus(1500, BTreeMap::new());
+    exchange(&mut one, &mut two);
+
+    one.endpoint("n1", "e2", "10.5.0.9/16").unwrap();
+    assert_eq!(one.join("n1", "e2", "/ns/b").port.mtu, 1450);
+    assert_eq!(two.join("n1", "e1", "/ns/c").port.mtu, 1450);
+    two.network("n2", "10.6.0.0/16");
+    assert_eq!(two.segment_spec("10.6.0.0/16").mtu, 1418);
 }
 
 #[test]
@@ -529,19 +546,19 @@ fn a_host_on_a_narrow_link_does_not_affect_the_others() {
     exchange(&mut one, &mut two);
     exchange(&mut one, &mut three);
 
-    assert_eq!(one.join("n1", "e1", "/ns/a").port.mtu, 1450);
+    assert_eq!(one.join("n1", "e1", "/ns/a").port.mtu, 1418);
     assert_eq!(
         one.flood("10.5.0.0/16"),
         BTreeSet::from([two.via(), Via::Tunnel(three.id)])
     );
-    assert_eq!(one.shared_peers()[&two.id], 1450);
+    assert_eq!(one.shared_peers()[&two.id], 1418);
     assert_eq!(one.shared_peers()[&three.id], 1230);
-    assert_eq!(one.segment_spec("10.6.0.0/16").mtu, 1230);
-    assert_eq!(one.segment_spec("10.7.0.0/16").mtu, 1450);
+    assert_eq!(one.segment_spec("10.6.0.0/16").mtu, 1198);
+    assert_eq!(one.segment_spec("10.7.0.0/16").mtu, 1418);
 
     one.state
         .handle_mesh_event(MeshEvent::Unreachable { peer: two.id });
-    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1450);
+    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1418);
 }
 
 #[test]
@@ -586,7 +603,7 @@ fn values_that_no_host_can_have_are_ignored() {
     two.published.insert(Kind::ENDPOINT, records);
     one.receive_from(&mut two);
     let segments = one.state.view().status().segments;
-    assert_eq!(segments[0].mtu, 1450);
+    assert_eq!(segments[0].mtu, 1418);
     // The address is reused, and the new claim number saturates.
     one.endpoint("swarm0", "e1", "10.9.0.3/16").unwrap();
     one.actions();
@@ -601,16 +618,16 @@ fn jumbo_hosts_keep_their_mtu_and_respect_smaller_peers() {
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
-    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 8950);
-    assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1450);
+    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 8918);
+    assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1418);
     // Only the tunnel enforces the limit.
     let forwarding = one.forwarding();
     assert_eq!(*forwarding.flood, BTreeSet::from([Via::Tunnel(two.id)]));
-    assert_eq!(*forwarding.limits, BTreeMap::from([(two.id, 1450)]));
+    assert_eq!(*forwarding.limits, BTreeMap::from([(two.id, 1418)]));
     assert_eq!(*two.forwarding().limits, BTreeMap::new());
     // VXLAN is still probed, at the size that it would have to carry.
-    assert_eq!(one.shared_peers()[&two.id], 1450);
-    assert_eq!(two.shared_peers()[&one.id], 1450);
+    assert_eq!(one.shared_peers()[&two.id], 1418);
+    assert_eq!(two.shared_peers()[&one.id], 1418);
 }
 
 #[test]
@@ -626,14 +643,14 @@ fn a_configured_mtu_is_capped_by_the_underlay() {
         host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
     }
     exchange(&mut one, &mut two);
-    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1450);
+    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1418);
     assert_eq!(one.segment_spec("10.6.0.0/16").mtu, 1400);
     assert_eq!(one.flood("10.5.0.0/16"), BTreeSet::from([two.via()]));
 
     let mut set = Host::new(3);
     set.state.local.config.mtu = Some(1500);
     set.network("n1", "10.5.0.0/16");
-    assert_eq!(set.segment_spec("10.5.0.0/16").mtu, 1450);
+    assert_eq!(set.segment_spec("10.5.0.0/16").mtu, 1418);
 }
 
 #[test]
@@ -672,6 +689,7 @@ fn vxlan_over_ipv6_is_received_from_a_peer_that_is_reached_through_the_tunnel() 
         host.endpoint("n1", "e1", address).unwrap();
     }
     one.join("n1", "e1", "/ns/a");
+    one.state.handle_path_mtus(1470, BTreeMap::new());
     exchange(&mut one, &mut two);
     assert!(!one.forwarding().receives_ipv6_vxlan);
 
@@ -699,7 +717,7 @@ fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
         host.state.handle_path_mtus(1280, BTreeMap::new());
     }
     exchange(&mut one, &mut two);
-    assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1230);
+    assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1198);
     // The tunnel carries their packets without imposing a limit.
     assert_eq!(
         *one.forwarding().flood,
@@ -709,7 +727,7 @@ fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
     two.state.handle_delete_endpoint(&"e2".parse().unwrap());
     two.endpoint("n2", "e3", "10.5.0.4/16").unwrap();
     exchange(&mut one, &mut two);
-    assert_eq!(*one.forwarding().limits, BTreeMap::from([(two.id, 1230)]));
+    assert_eq!(*one.forwarding().limits, BTreeMap::from([(two.id, 1198)]));
 }
 
 #[test]
@@ -718,7 +736,7 @@ fn a_network_with_ipv6_has_the_mtu_that_ipv6_needs() {
     host.state.handle_path_mtus(1280, BTreeMap::new());
     host.network("n1", "10.5.0.0/16");
     host.network("n2", "fd00:5::/64");
-    assert_eq!(host.segment_spec("10.5.0.0/16").mtu, 1230);
+    assert_eq!(host.segment_spec("10.5.0.0/16").mtu, 1198);
     assert_eq!(host.segment_spec("fd00:5::/64").mtu, 1280);
     // The kernel's VXLAN does not fragment IPv6 packets.
     let mut other = Host::new(2);
@@ -1109,8 +1127,7 @@ impl Host {
             id,
             nickname: format!("host{number}"),
             encryption: EncryptionSettings {
-                encrypt: false,
-                trusted: Vec::new(),
+                trusted: vec![ipnet::IpNet::default()],
             },
             mtu: None,
             multicast: false,
@@ -1269,6 +1286,10 @@ impl Host {
             address: Some(other.address()),
         };
         self.state.handle_mesh_event(reachable);
+        if self.state.peers.get(other.id).unwrap().selected.is_none() {
+            self.state
+                .handle_transport(other.id, selected(Transport::Vxlan));
+        }
         for (kind, records) in &other.published {
             self.receive(other.id, *kind, records);
         }

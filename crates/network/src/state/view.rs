@@ -180,7 +180,7 @@ impl View<'_> {
 
         let mut selected = match peer.allowed_transport(encryption) {
             Some(selected) => selected.clone(),
-            None => encryption.initial_transport(peer.address),
+            None => SelectedTransport::initial(),
         };
 
         // Segments with large packets bypass VXLAN, which would puzzle a user who is not told.

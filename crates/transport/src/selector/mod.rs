@@ -7,11 +7,11 @@
 //! Most events only mark the state as changed. Tunnel paths, TCP connections, the VXLAN filter,
 //! probe targets and transports are then recomputed for all peers in a single pass.
 
-mod chosen;
 mod connect;
 mod failures;
 mod nat;
 mod paths;
+mod preferred;
 mod relay;
 mod vxlan;
 mod warnings;
@@ -22,16 +22,17 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::subnet::is_within;
 use weave_common::types::PeerId;
 use weave_firewall::vxlan_egress::Confinement;
 use weave_mesh::addresses::{Choices, Path};
 use weave_mesh::gossip::records::PeerInfo;
-use weave_mesh::{Kind, MeshEvent, MeshStatus, Presence};
+use weave_mesh::{ConnectionState, Kind, MeshEvent, MeshStatus, Presence};
 use weave_network::record::Record;
-use weave_network::{SelectedTransport, SharedPeers, is_within};
+use weave_network::{SelectedTransport, SharedPeers};
 use weave_tunnel::{PathState, PeerPaths};
 
-use self::connect::TcpState;
+use self::connect::{Session, TcpState};
 use self::failures::Failures;
 use self::relay::Relay;
 use super::Config;
@@ -60,7 +61,7 @@ pub(super) enum Action {
     RemovePeer(PeerId),
     /// Replace the set of addresses that the VXLAN filter allows.
     AllowSenders(BTreeSet<IpAddr>),
-    /// Replace the rules that keep VXLAN on the chosen networks.
+    /// Replace the rules that keep VXLAN on its interfaces.
     Confine(Confinement),
     /// Replace the set of VXLAN probe targets.
     Probe(BTreeMap<PeerId, Target>),
@@ -83,9 +84,13 @@ pub(super) struct Peer {
     addresses: BTreeSet<IpAddr>,
     /// The addresses that the peer itself knows of.
     advertised: Vec<IpAddr>,
-    /// The path on a chosen network, if the two hosts share one.
-    chosen: Option<Path>,
-    /// The last chosen address at which the tunnel has reached the peer.
+    /// The path to its preferred address, if it has one.
+    preferred: Option<Path>,
+    /// Until when that path may carry no plaintext, because it has moved to another interface.
+    closed_until: Option<Instant>,
+    /// The session with the peer, if it is a neighbour.
+    session: Option<Session>,
+    /// The last preferred address at which the tunnel has reached the peer.
     answered_at: Option<IpAddr>,
     /// The NAT mapping that the peer advertises.
     mapping: Option<SocketAddr>,
@@ -260,6 +265,17 @@ impl PathSelector {
                 known.nickname = peer.nickname;
                 known.next_hop = peer.via;
                 known.links = peer.links;
+                known.session = None;
+            }
+        }
+        for connection in status.connections {
+            if connection.state == ConnectionState::Established
+                && let Some(known) = connection.peer.and_then(|id| self.peers.get_mut(&id))
+            {
+                known.session = Some(match connection.outbound {
+                    true => Session::DialledAt(connection.address),
+                    false => known.session.unwrap_or(Session::Accepted),
+                });
             }
         }
 
@@ -453,14 +469,13 @@ impl PathSelector {
     fn update(&mut self, now: Instant) {
         // Each step brings the deadline forward to when it next needs to run.
         self.decide_at = None;
-        self.update_chosen_paths(now);
+        self.update_preferred_paths(now);
         self.update_confinement();
         self.update_paths(now);
         self.update_connections(now);
         self.update_senders(now);
         self.update_probes(now);
         self.update_choices(now);
-        self.update_unprobed();
         bring_forward(&mut self.decide_at, self.query_at);
     }
 
@@ -534,23 +549,21 @@ impl PathSelector {
 
     /// Returns whether the settings of both hosts permit unencrypted traffic between them.
     fn plaintext(&self, peer: &Peer) -> PlaintextPermission {
-        let encryption = &self.config.encryption;
-        let we_trust = peer
-            .address
-            .is_some_and(|to| is_within(&encryption.trusted, to));
-        let needs_trust = peer
-            .address
-            .map_or(encryption.encrypt, |to| encryption.protects(to));
+        let trusted = &self.config.encryption.trusted;
+        let Some((remote, local)) = peer
+            .preferred
+            .as_ref()
+            .and_then(|path| Some((path.remote, path.local?)))
+        else {
+            return PlaintextPermission::Forbidden;
+        };
 
-        match &peer.chosen {
-            Some(path) if !path.is_down() => {
-                let they_trust = is_within(&peer.trusted, path.local);
-                let needs_trust = needs_trust || encryption.protects(path.local);
-                PlaintextPermission::of(needs_trust, we_trust, they_trust)
-            }
-            _ if needs_trust && !we_trust => PlaintextPermission::Forbidden,
-            Some(_) => PlaintextPermission::OffNetwork,
-            None => PlaintextPermission::NoSharedNetwork,
+        // The peer's address arrives in an event, which may be behind its path.
+        let is_current = peer.address.is_some_and(|to| is_within(trusted, to));
+        let we_trust = is_current && is_within(trusted, remote) && is_within(trusted, local);
+        match PlaintextPermission::of(we_trust, is_within(&peer.trusted, local)) {
+            PlaintextPermission::Trusted if !peer.has_exit() => PlaintextPermission::OffNetwork,
+            permission => permission,
         }
     }
 
@@ -599,7 +612,9 @@ impl Peer {
             observed_address: None,
             chooser: Chooser::default(),
             reported: None,
-            chosen: None,
+            preferred: None,
+            closed_until: None,
+            session: None,
             answered_at: None,
             failures: Failures::default(),
         }

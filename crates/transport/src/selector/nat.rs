@@ -52,7 +52,7 @@ impl Peer {
         let PathState::Direct(to) = self.path else {
             return false;
         };
-        !self.advertised.contains(&to.ip()) && self.chosen_address() != Some(to.ip())
+        !self.advertised.contains(&to.ip()) && self.preferred_address() != Some(to.ip())
     }
 
     /// Returns the address that the tunnel should currently use for the peer.
@@ -62,7 +62,7 @@ impl Peer {
             .map(|address| SocketAddr::new(address, port));
 
         if let PathState::Direct(current) = self.path
-            && self.chosen_address().map(|ip| SocketAddr::new(ip, port)) == Some(current)
+            && self.preferred_address().map(|ip| SocketAddr::new(ip, port)) == Some(current)
         {
             return Some(current);
         }

@@ -109,7 +109,7 @@ impl Peer {
     fn refresh_paths(&mut self, id: PeerId, port: u16, now: Instant) -> Option<Action> {
         let paths = PeerPaths {
             address: self.tunnel_address(port, now),
-            preferred: self.chosen_address().map(|ip| SocketAddr::new(ip, port)),
+            preferred: self.preferred_address().map(|ip| SocketAddr::new(ip, port)),
             relay: self.relay.map(|relay| relay.via),
         };
         if self.paths == Some(paths) {

@@ -1,4 +1,4 @@
-//! Warns about paths that flap or that have left the chosen network.
+//! Warns about paths that flap or that have left the preferred network.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,11 @@ use weave_tunnel::PathState;
 use super::{PathSelector, Peer};
 use crate::choice::{PlaintextPermission, Reason};
 
-/// How long the tunnel may take to find a new peer on the chosen network.
+/// How long the tunnel may take to find a new peer at its preferred address.
 const GRACE: Duration = Duration::from_secs(5);
 
-const OFF_NETWORK_REMEDY: &str = "check that network on both hosts, and traffic returns by itself; \
-                                  if it has moved to another interface, run `weave launch` again";
+const OFF_NETWORK_REMEDY: &str = "check that network and its routes on both hosts, and traffic \
+                                  returns by itself";
 
 impl PathSelector {
     /// Returns the warnings, each about one host.
@@ -23,7 +23,7 @@ impl PathSelector {
         let has_stopped = |peer: &Peer| self.has_left(peer, now) && peer.path == PathState::Down;
         for (host, place) in self.list(has_stopped) {
             let message = format!(
-                "the chosen network does not reach {host} at {place}, so traffic has stopped"
+                "the preferred network does not reach {host} at {place}, so traffic has stopped"
             );
             let warning = Warning::new(Code::PATH_DOWN, message, OFF_NETWORK_REMEDY);
             warnings.push(warning.about(host).outage());
@@ -32,7 +32,7 @@ impl PathSelector {
         let takes_detour = |peer: &Peer| self.has_left(peer, now) && peer.path != PathState::Down;
         for (host, place) in self.list(takes_detour) {
             let message = format!(
-                "the chosen network does not reach {host} at {place}, so traffic is encrypted and \
+                "the preferred network does not reach {host} at {place}, so traffic is encrypted and \
                  takes another path"
             );
             let warning = Warning::new(Code::PATH_OFF_NETWORK, message, OFF_NETWORK_REMEDY);
@@ -51,7 +51,7 @@ impl PathSelector {
         warnings
     }
 
-    /// Returns whether a peer's traffic can no longer use the chosen network.
+    /// Returns whether a peer's traffic can no longer use the preferred network.
     fn has_left(&self, peer: &Peer, now: Instant) -> bool {
         let is_settled = peer.shared_since.is_some_and(|since| now >= since + GRACE);
         if !is_settled {
@@ -75,18 +75,11 @@ impl PathSelector {
     fn list(&self, matches: impl Fn(&Peer) -> bool) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for (id, peer) in &self.peers {
-            if let Some(address) = peer.chosen_address().or(peer.address)
+            if let Some(address) = peer.preferred_address().or(peer.address)
                 && peer.shared_since.is_some()
                 && matches(peer)
             {
-                let mut place = address.to_string();
-                if let Some(path) = peer.chosen.as_ref().filter(|path| path.is_down()) {
-                    place += &format!(
-                        " by {}",
-                        Vec::from_iter(path.interfaces.clone()).join(" or ")
-                    );
-                }
-                found.push((*id, place));
+                found.push((*id, address.to_string()));
             }
         }
         if found.is_empty() {

@@ -473,7 +473,11 @@ impl Control {
         if let Some(via) = peer.relay()
             && let Some(relay) = self.peers.get(&via)
         {
-            candidates[RELAYED] = relay.entry.address.map(|to| Candidate {
+            let first_hop = match relay.entry.state {
+                PathState::OverTcp => relay.entry.stream,
+                _ => relay.entry.address,
+            };
+            candidates[RELAYED] = first_hop.map(|to| Candidate {
                 to,
                 relay: Some(RelayHeader::new(self.me, id)),
                 state: PathState::Relayed(via),
