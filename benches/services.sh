@@ -23,6 +23,8 @@ trap 'rm -rf "$work"; lab down' EXIT
 cases=(overlay-dnsrr:overlay:dnsrr weave-dnsrr:weave:dnsrr weave-vip:weave:vip)
 
 lab down
+# The overlay is not encrypted either.
+trust_underlay
 swarm_up 2
 d 1 network create -d overlay --attachable overlay >/dev/null
 d 1 network create -d "$PLUGIN" --attachable --subnet 10.80.0.0/16 weave >/dev/null

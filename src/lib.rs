@@ -13,6 +13,7 @@ mod control;
 mod daemon;
 mod guides;
 mod locals;
+mod password;
 mod reconcile;
 mod stages;
 mod status;

@@ -414,7 +414,7 @@ async fn start_in_mesh(
             bind: Some(Ipv4Addr::LOCALHOST.into()),
             port: 0,
             targets: vec![("settings".to_owned(), target.into_iter().collect())],
-            password: Some(PasswordKey([1; 32]).token()),
+            password: Some(PasswordKey([1; 32]).into()),
             ..MeshConfig::default()
         },
         None,

@@ -130,7 +130,7 @@ impl Network {
                 "settings".to_owned(),
                 vec![IpAddr::from(address(target_of(number))).into()],
             )],
-            password: Some(PasswordKey([1; 32]).token()),
+            password: Some(PasswordKey([1; 32]).into()),
             ..MeshConfig::default()
         };
         let launches: Vec<_> = self

@@ -16,7 +16,7 @@ use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
 use weave_common::types::{PeerId, Secret};
 use weave_mesh::gossip::message::MAX_VALUE;
-use weave_mesh::password::PasswordKey;
+use weave_mesh::password::{PasswordKey, PasswordKeys};
 use weave_mesh::{ConnectionState, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,13 +32,13 @@ fn config(nickname: &str, target: Option<SocketAddr>) -> MeshConfig {
         bind: Some(Ipv4Addr::LOCALHOST.into()),
         port: 0,
         targets: vec![("settings".to_owned(), targets)],
-        password: Some(PasswordKey([1; 32]).token()),
+        password: Some(PasswordKey([1; 32]).into()),
         ..MeshConfig::default()
     }
 }
 
 fn with_password(config: MeshConfig, password: Option<&str>) -> MeshConfig {
-    let password = password.map(Secret::new);
+    let password = password.map(|text| PasswordKeys::derive(&Secret::new(text)).unwrap());
     MeshConfig { password, ..config }
 }
 

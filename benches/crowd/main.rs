@@ -83,7 +83,7 @@ fn start(host: Host, others: &[(IpAddr, Mesh)]) -> Mesh {
         discovery: false,
         conn_limit: usize::MAX,
         targets: vec![("settings".to_owned(), others.collect())],
-        password: Some(KEY.token()),
+        password: Some(KEY.into()),
         ..MeshConfig::default()
     };
     let mesh = Mesh::start(config, None);

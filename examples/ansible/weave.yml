@@ -21,10 +21,9 @@
     _weave_joins: "{{ _weave_is_new_mesh | bool or _weave_is_named | bool }}"
     _weave_secret: "{{ weave_password if _weave_joins | bool else '' }}"
 
-    # A member stores the password that it has from the mesh, and a stopped one keeps its own.
+    # A member keeps the password that it has.
     _weave_launch: >-
-      password=$(cat); [ -n "$password" ] || password=$($weave password 2>/dev/null);
-      [ -z "$password" ] || export WEAVE_PASSWORD="$password";
+      password=$(cat); [ -z "$password" ] || export WEAVE_PASSWORD="$password";
       $weave launch --json
 
   tasks:
@@ -70,7 +69,7 @@
     - name: Read the state of the host
       ansible.builtin.shell: |
         if {{ weave }} password >/dev/null 2>&1; then echo running
-        elif [ -s /var/lib/weave/password ]; then echo stopped
+        elif grep -qs normalised /var/lib/weave/password.json || [ -s /var/lib/weave/password ]; then echo stopped
         else echo absent; fi
         test -x {{ weave }} && cksum <{{ weave }} || true
       register: _weave_state

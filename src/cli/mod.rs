@@ -302,6 +302,13 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     process::panic_hook::install();
 
     let args: Vec<_> = args.into_iter().collect();
+    if has_misplaced_key(&args) {
+        eprintln!(
+            "weave: an argument is a key, which is no host or name; pass it as in \
+             `WEAVE_PASSWORD=KEY weave launch HOST`"
+        );
+        return ExitCode::from(USAGE);
+    }
     if let Some(message) = retired::explain(&args) {
         eprintln!("weave: {message}");
         return ExitCode::from(USAGE);
@@ -326,6 +333,20 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(_) => Paths::of_host(),
     };
     ExitCode::from(run(cli, paths))
+}
+
+/// Returns whether a key is anywhere but after `--password`. Any error about it would repeat it.
+fn has_misplaced_key(args: &[OsString]) -> bool {
+    let args = Vec::from_iter(args.iter().map(|arg| arg.to_string_lossy()));
+    let has_settings = args
+        .get(1)
+        .is_some_and(|name| WITH_SETTINGS.contains(&&**name));
+    let is_flag = |text: &str| has_settings && ["--password", "-password"].contains(&text);
+
+    args.windows(2).any(|pair| {
+        let flag = pair[1].split_once('=').map_or(&*pair[0], |(name, _)| name);
+        weave_common::text::has_key(&pair[1]) && !is_flag(flag)
+    })
 }
 
 /// Returns the text for `weave help TOPIC`, unless a command has that name.
@@ -622,7 +643,7 @@ mod tests {
             "weave connect h:x",
             "weave status it",
             "weave launch --wait=soon",
-            "weave launch --unset password",
+            "weave launch --unset pasword",
             "weave attach x c1",
             "weave attach c1 net:default",
         ] {

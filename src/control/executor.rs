@@ -14,7 +14,6 @@ use weave_common::peer_address::PeerAddress;
 use weave_common::store::StoreError;
 use weave_common::task::run_blocking;
 use weave_common::types::{PeerId, Secret};
-use weave_config::PasswordState;
 use weave_dns::Dns;
 use weave_ipam::IpamError;
 use weave_mesh::password::PasswordKey;
@@ -247,7 +246,6 @@ impl Executor {
     async fn password(&self, command: PasswordCommand) -> Result<Vec<String>, ControlError> {
         match command {
             PasswordCommand::Show => {
-                self.check_password_is_known()?;
                 let password = self.daemon.mesh.password().map_err(rotate_error)?;
                 Ok(vec![password.reveal().to_owned()])
             }
@@ -286,16 +284,6 @@ impl Executor {
         }
     }
 
-    /// Fails if the daemon runs with a random password in place of the one that it cannot read.
-    fn check_password_is_known(&self) -> Result<(), ControlError> {
-        if self.daemon.loaded.borrow().settings.password_state == PasswordState::Lost {
-            let reason = "this host cannot read its password: see `weave status` for the cause, \
-                          or run this command on another host";
-            return Err(ControlError::Refused(reason.to_owned()));
-        }
-        Ok(())
-    }
-
     /// Returns the mesh's peers, and those of which only their IP ranges remain.
     fn candidates(&self) -> Vec<Candidate> {
         let mut candidates = self.daemon.mesh.candidates();
@@ -327,7 +315,6 @@ impl Executor {
         remove: &BTreeSet<PeerId>,
         password: Option<&Secret>,
     ) -> Result<(), ControlError> {
-        self.check_password_is_known()?;
         let key = match password {
             Some(password) => run_blocking(|| PasswordKey::derive(password)).map_err(|error| {
                 ControlError::Refused(format!("failed to derive a key from the password: {error}"))

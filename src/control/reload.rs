@@ -6,9 +6,11 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use tracing::info;
 use weave_common::task::run_blocking;
-use weave_config::{LoadedSettings, LogFilter, PasswordState, Settings};
+use weave_common::warnings::WarningSource;
+use weave_config::{LoadedSettings, LogFilter};
 
 use super::command::ControlError;
+use crate::password::Sources;
 use crate::subsystems::Subsystems;
 
 /// The operations that a reload needs from the process that runs the daemon.
@@ -26,6 +28,8 @@ pub(crate) trait Process: Debug + Send + Sync {
 pub(crate) struct Reloader {
     pub(crate) daemon: Arc<Subsystems>,
     pub(crate) process: Box<dyn Process>,
+    /// The outage for a password that was refused.
+    pub(crate) refused_password: WarningSource,
     /// Serialises reloads.
     pub(crate) lock: Mutex<()>,
 }
@@ -42,9 +46,9 @@ impl Reloader {
 
         // The default follows the hostname, but peers know this instance by its first name.
         loaded.settings.nickname.clone_from(&previous.nickname);
+        run_blocking(|| self.apply_password(&mut loaded))?;
         let settings = loaded.settings.clone();
 
-        self.apply_password(&previous, &settings)?;
         self.process.set_log_filter(&settings.log_level);
         if let Some(dns) = &self.daemon.dns {
             dns.set_ttl(settings.dns_ttl);
@@ -63,20 +67,22 @@ impl Reloader {
         Ok(())
     }
 
-    fn apply_password(&self, previous: &Settings, settings: &Settings) -> Result<(), ControlError> {
-        if settings.password_state == PasswordState::Lost {
-            let reason = "the daemon cannot read its password".to_owned();
-            return Err(ControlError::Refused(reason));
-        }
-
-        let Some(password) = &settings.password else {
-            return Ok(());
+    fn apply_password(&self, loaded: &mut LoadedSettings) -> Result<(), ControlError> {
+        let daemon = &self.daemon;
+        let sources = Sources {
+            settings: &loaded.settings,
+            plugin: daemon.plugin.as_deref(),
+            store: &daemon.store,
+            paths: &daemon.paths,
         };
-        if settings.password == previous.password {
-            return Ok(());
-        }
+        let import = sources.import();
 
-        run_blocking(|| self.daemon.mesh.set_password(password))
-            .map_err(|error| ControlError::Refused(error.to_string()))
+        if let Some(keys) = import.state.current() {
+            let applied = daemon.mesh.set_password(keys.clone());
+            applied.map_err(|error| ControlError::Refused(error.to_string()))?;
+        }
+        import.apply(&mut loaded.settings, &daemon.store);
+        self.refused_password.replace(import.outage());
+        Ok(())
     }
 }

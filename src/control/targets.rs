@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use weave_common::peer_address::PeerAddress;
 use weave_common::store::{Discard, Document, Store, StoreError};
+use weave_common::text::has_key;
 use weave_mesh::TargetStatus;
 
 /// The overrides, which only the operator can repeat.
@@ -30,9 +31,12 @@ impl Targets {
         ]
     }
 
-    /// Loads the overrides from the store. A missing or unreadable document counts as empty.
+    /// Loads the overrides from the store. A missing or unreadable document counts as empty, and
+    /// a key that was stored as a host is dropped.
     pub(crate) fn load(store: &Store) -> Self {
-        DOCUMENT.load(store)
+        let mut targets = DOCUMENT.load(store);
+        targets.0.retain(|peer, _| !has_key(&peer.to_string()));
+        targets
     }
 
     /// Deletes the stored overrides.

@@ -44,6 +44,8 @@ pub(super) struct DaemonContext {
     pub(super) warnings: Warnings,
     /// The warning about the filter for VXLAN senders, which is installed before its task starts.
     pub(super) failed_filter: WarningSource,
+    /// The outage for a password that was refused, which a reload can end.
+    pub(super) refused_password: WarningSource,
     pub(super) scope: ScopeSelector,
     /// The drivers, once they are built.
     pub(super) drivers: watch::Sender<Option<Drivers>>,
@@ -89,6 +91,7 @@ impl DaemonContext {
             engine,
             docker,
             failed_filter: warnings.source("vxlan filter"),
+            refused_password: warnings.source("password"),
             warnings,
             scope,
             drivers: watch::Sender::new(None),

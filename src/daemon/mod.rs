@@ -8,6 +8,7 @@ mod adapters;
 mod context;
 mod dns;
 pub(crate) mod failed_start;
+mod first_start;
 mod held_sockets;
 pub(crate) mod ipam;
 pub(crate) mod log_file;
@@ -29,7 +30,7 @@ use weave_attach::Attachments;
 use weave_catalog::Catalog;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_common::task::blocking;
+use weave_common::task::{blocking, run_blocking};
 use weave_common::warnings::{Code, Warning};
 use weave_config::LoadedSettings;
 use weave_datapath::{DatapathConfig, HostDatapath, namespace_pin};
@@ -57,6 +58,7 @@ use weave_transport::{path_mtu, vxlan_senders};
 
 use self::context::DaemonContext;
 use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
+use crate::password::{Import, Sources};
 use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
 use crate::status::{Collector, UnlaunchedPlugin, http};
@@ -91,7 +93,7 @@ pub(crate) enum Exit {
 /// Fails if the signal handlers cannot be installed, or if another machine has the same peer
 /// identity. In the latter case the daemon must be restarted to use a new identity.
 pub(crate) async fn run(
-    loaded: LoadedSettings,
+    mut loaded: LoadedSettings,
     process: Box<dyn Process>,
     paths: Paths,
     store: Store,
@@ -100,6 +102,18 @@ pub(crate) async fn run(
     // Install the handlers first, so that a signal during startup leads to a graceful shutdown.
     let terminate = signal(SignalKind::terminate())?;
     let interrupt = signal(SignalKind::interrupt())?;
+
+    let sources = Sources {
+        settings: &loaded.settings,
+        plugin: plugin.as_deref(),
+        store: &store,
+        paths: &paths,
+    };
+    let password = run_blocking(|| sources.import());
+    if first_start::must_fail(&password, plugin.as_deref(), &paths).await {
+        return Ok(Exit::Stop);
+    }
+    run_blocking(|| password.apply(&mut loaded.settings, &store));
 
     let (close_sockets, sockets_closed) = watch::channel(());
     let mut tasks = JoinSet::new();
@@ -120,8 +134,10 @@ pub(crate) async fn run(
         &mut tasks,
     );
 
+    context.refused_password.replace(password.outage());
+
     // The control socket comes last, so that nothing misses a reload.
-    let (daemon, transport) = build(&context, certificates, &mut tasks).await;
+    let (daemon, transport) = build(&context, certificates, &password, &mut tasks).await;
     start_forwarding(&context, &daemon, transport, &mut tasks);
     let service_reporter = reconcile::start(&daemon, &mut tasks);
     serve_status(&context, &daemon, process, &mut tasks);
@@ -208,6 +224,7 @@ async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
 async fn build(
     context: &DaemonContext,
     certificates: Certificates,
+    password: &Import,
     tasks: &mut JoinSet<()>,
 ) -> (Arc<Subsystems>, weave_transport::Config) {
     let settings = &context.settings;
@@ -218,7 +235,7 @@ async fn build(
     let port = settings.port;
     let firewall = Firewall::start(port.control(), port.vxlan(), warnings.clone()).await;
     tasks.spawn(firewall.run());
-    let mesh = start_mesh(context, &certificates);
+    let mesh = start_mesh(context, &certificates, password);
 
     tasks.spawn(certificates.watch(
         context.docker.swarm.clone(),
@@ -564,6 +581,7 @@ fn serve_status(
         reloader: Reloader {
             daemon: Arc::clone(daemon),
             process,
+            refused_password: context.refused_password.clone(),
             lock: Mutex::default(),
         },
         departure: Departure {
@@ -605,7 +623,7 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
     }
 }
 
-fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
+fn start_mesh(context: &DaemonContext, certificates: &Certificates, password: &Import) -> Mesh {
     let settings = &context.settings;
     let paths = &context.paths;
 
@@ -618,7 +636,8 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
         data_path: certificates.data_path(),
         trusted: settings.trusted_subnets.clone(),
         port: settings.port.control(),
-        password: settings.password.clone(),
+        password: password.state.current().cloned(),
+        is_password_refused: password.refusal.is_some(),
         swarm: certificates.swarm(),
         discovery: !settings.no_discovery,
         conn_limit: settings.conn_limit.unwrap_or(usize::MAX),

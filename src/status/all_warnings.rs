@@ -32,7 +32,11 @@ pub(super) fn list(report: &Report) -> Vec<Warning> {
     }
 
     // The local ones are mostly standing advice, which must not bury what has just happened.
-    warnings.sort_by_key(|warning| (!warning.is_outage, warning.is_local));
+    // A refused password explains why other hosts are missing.
+    warnings.sort_by_key(|warning| {
+        let is_cause = warning.key().0 == Code::PASSWORD_REFUSED.name();
+        (!warning.is_outage, !is_cause, warning.is_local)
+    });
     warnings
 }
 

@@ -139,10 +139,7 @@ fn reword_command(command: &str, following: &str, text: &str, plugin: &str) -> O
         return Some(format!("docker plugin disable -f {plugin}"));
     }
 
-    let (variables, arguments) = command.split_once("weave launch")?;
-    if !variables.is_empty() {
-        return Some(set(plugin, variables.trim()));
-    }
+    let arguments = command.strip_prefix("weave launch")?;
     if !arguments.is_empty() {
         // Other commands, such as `weave launch-proxy`, only talk to the running daemon.
         let arguments = arguments.strip_prefix(' ')?;
@@ -211,10 +208,6 @@ mod tests {
             (
                 "`weave launch HOST...`",
                 "`disable -f; set WEAVE_PEERS=HOST...; enable`",
-            ),
-            (
-                "`WEAVE_PASSWORD=$(weave password) weave launch`",
-                "`disable -f; set WEAVE_PASSWORD=$(weave password); enable`",
             ),
             (
                 "run `weave launch` with the later version",

@@ -224,7 +224,6 @@ pub(crate) mod examples {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use weave_common::paths::Paths;
     use weave_common::swarm::TaskState;
     use weave_common::types::Mac;
     use weave_common::warnings::Code;
@@ -256,7 +255,7 @@ pub(crate) mod examples {
             ("WEAVE_PEERS", "node2"),
         ];
         let environment = environment.map(|(name, value)| (name.into(), value.into()));
-        let (settings, rejected) = Settings::load(environment, &[], &Paths::of_host());
+        let (settings, rejected) = Settings::load(environment, &[]);
         let segment = SegmentId::of_name("web");
         let mut report = Report {
             version: "3.0.0".into(),

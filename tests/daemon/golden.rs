@@ -80,8 +80,9 @@ fn state_of_earlier_versions_is_loaded() {
 #[test]
 #[ignore = "needs root"]
 fn every_damaged_file_is_kept_and_reported() {
-    // These are read only by the plugin or the command, or the daemon finds their content again.
+    // These are read only by the plugin or the command or not at all, or the daemon finds their content again.
     let exempt = [
+        "chosen-networks.json",
         "launch.json",
         "docker-data-root.json",
         "ipv6-forwarding.json",
@@ -94,7 +95,7 @@ fn every_damaged_file_is_kept_and_reported() {
         .into_iter()
         .find(|capture| capture.ends_with("f0543944-swarm"));
 
-    let mut names = Vec::new();
+    let mut names = vec!["password.json".to_owned()];
     for file in fs::read_dir(capture.unwrap().join("var/lib/weave")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         if name.ends_with(".json") && !exempt.contains(&name.as_str()) {

@@ -32,7 +32,7 @@ fn commands_succeed_in_a_mesh_of_a_hundred_peers() {
                 port: 7784,
                 discovery: false,
                 targets: vec![("test".to_owned(), vec!["127.0.0.1:7783".parse().unwrap()])],
-                password: Some(password.clone()),
+                password: Some(weave_mesh::password::PasswordKeys::derive(&password).unwrap()),
                 ..MeshConfig::default()
             };
             peers.push(Mesh::start(config, None));

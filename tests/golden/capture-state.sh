@@ -103,19 +103,6 @@ start_swarm() {
   stores scope-restarts 1
 }
 
-# Moves the default route to another interface, so that the hosts' network is a private one.
-configure_underlay() {
-  for number in 1 2; do
-    on $number ip -batch - <<END
-link add public up type veth peer name public-end
-link set public-end up
-address add 198.51.100.$number/24 dev public
-route add 192.0.2.9 via $UNDERLAY.254
-route replace default via 198.51.100.254
-END
-  done
-}
-
 # tests/daemon/golden.rs expects these values in every capture.
 configure_basics() {
   for number in 1 2; do dns_run $number c$number weave; done
@@ -267,13 +254,11 @@ if [[ $mode == paired ]]; then
   capture_starting_containers
   mesh_ready 3
 fi
-configure_underlay
 configure_basics
 configure_addresses
 configure_applications
 configure_owners
 "configure_$mode"
-stores chosen-networks eth0
 
 # The container's first process ignores the signal.
 d 1 run -d --name stopping --network weave --stop-timeout 600 lab sleep 1000 >/dev/null

@@ -40,12 +40,12 @@ export FROM_BINARY
 # Hosts of 0c15458a and earlier must be upgraded together. Their version names no commit.
 if [[ $("$FROM_BINARY" --version) == *+* ]]; then
   export FORCE=
-  parts=('rolling swarm secret-password' 'rolling standalone' unnoticed name_owners)
+  parts=('rolling swarm secret-password' 'rolling swarm' 'rolling standalone' unnoticed name_owners passwords networks)
 else
   export FORCE=--force
   parts=('together swarm' 'together standalone' open_mesh harms)
 fi
-parts+=(reservations backup chosen_network)
+parts+=(reservations backup private_network)
 
 selected=$(printf '%s\n' "${parts[@]}" | nl -w 1 | grep -F -- "${TEST:-}") || fail "no part has '$TEST' in its name"
 export -f run_part

@@ -81,6 +81,21 @@ impl Sim {
         hosts
     }
 
+    /// Starts or restarts a node whose only target is a name with the addresses of these nodes.
+    fn start_with_name(&mut self, index: usize, behind: &[usize]) {
+        self.start_naming(index, &[]);
+        let target = TargetStatus {
+            target: "nodes.example.test".to_owned(),
+            source: "settings".to_owned(),
+            addresses: behind.iter().copied().map(address).collect(),
+            error: None,
+        };
+        self.nodes[index]
+            .state
+            .handle_targets(vec![target], self.now);
+        self.drain(index);
+    }
+
     /// Runs `weave connect` on a node that has no other target.
     fn connect(&mut self, index: usize, other: usize) {
         self.target(index, &[other]);
@@ -248,6 +263,63 @@ fn a_list_in_the_settings_admits_no_host_that_was_reset() {
 
     sim.connect(two, three);
     sim.expect_mesh_of(&[one, two, three, late], 40);
+}
+
+#[test]
+fn a_name_pairs_the_hosts_at_its_first_addresses_and_no_others() {
+    for seed in 0..scaled(100).max(6) {
+        let mut sim = empty(seed);
+        let mut hosts = Vec::from_iter((0..3 + seed % 4).map(|_| sim.add_machine()));
+        let stranger = sim.add_machine();
+        hosts.shuffle(&mut sim.rng);
+        for (launched, &host) in hosts.iter().enumerate() {
+            sim.start_with_name(host, &hosts);
+            let pause = *pick(&mut sim.rng, &[0, 200, 20_000]);
+            sim.run(ms(pause));
+            let restarted = *pick(&mut sim.rng, &hosts[..=launched]);
+            sim.start_with_name(restarted, &hosts);
+        }
+        sim.expect_mesh_of(&hosts, 120);
+        sim.run(ms(35_000));
+
+        // The name gains an address, and the machine at an earlier one is replaced.
+        let later = [&hosts[..], &[stranger]].concat();
+        let (&reset, others) = hosts.split_first().unwrap();
+        sim.reset(reset);
+        for &host in &later {
+            sim.start_with_name(host, &later);
+        }
+        sim.run(ms(60_000));
+        for outsider in [stranger, reset] {
+            sim.assert_outside(outsider, others);
+        }
+    }
+}
+
+#[test]
+fn a_host_that_was_given_the_key_hands_it_only_to_hosts_that_it_is_told_to_admit() {
+    for seed in 0..scaled(100).max(6) {
+        let mut sim = empty(seed);
+        let all @ [member, rebuilt, removed] = sim.paired();
+        sim.run(ms(6000));
+        sim.remove(member, &[removed]);
+        sim.run(ms(6000));
+
+        sim.reset(removed);
+        sim.reset(rebuilt);
+        sim.nodes[rebuilt].passwords = Passwords::new(sim.key(member));
+        let mut order = [removed, rebuilt];
+        order.shuffle(&mut sim.rng);
+        for host in order {
+            sim.start_naming(host, &all);
+        }
+        sim.expect_mesh_of(&[member, rebuilt], 30);
+        sim.run(ms(60_000));
+        sim.assert_outside(removed, &[member, rebuilt]);
+
+        sim.connect(rebuilt, removed);
+        sim.expect_mesh_of(&all, 40);
+    }
 }
 
 #[test]

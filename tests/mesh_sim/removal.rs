@@ -240,31 +240,6 @@ fn a_removed_host_stays_closed_until_it_moves_to_another_mesh() {
 }
 
 #[test]
-fn members_are_named_until_their_settings_have_the_new_password() {
-    let mut sim = mesh(1, 4);
-    let outdated = |sim: &Sim| {
-        let rotation = sim.nodes[0].state.status(sim.now).rotation.unwrap();
-        BTreeSet::from_iter(rotation.outdated_settings)
-    };
-    sim.remove(0, &[3]);
-
-    for member in [2, 0, 1] {
-        sim.run(ms(3000));
-        assert!(outdated(&sim).contains(&sim.nodes[member].id));
-
-        let key = Some(sim.key(0));
-        let node = &mut sim.nodes[member];
-        node.passwords.configured = key;
-        node.state
-            .handle_reconfigured(node.passwords.clone(), sim.now);
-        sim.drain(member);
-    }
-    sim.run(ms(3000));
-    assert!(outdated(&sim).is_empty());
-    assert!(sim.pending(0).is_empty());
-}
-
-#[test]
 fn an_offline_member_rejoins_through_a_host_that_it_has_never_met() {
     let mut sim = mesh(1, 5);
     sim.kill(3);

@@ -36,7 +36,7 @@ impl Peer {
                     .map(|target| target.to_string().parse().unwrap())
                     .collect(),
             )],
-            password: Some(PasswordKey([1; 32]).token()),
+            password: Some(PasswordKey([1; 32]).into()),
             ..MeshConfig::default()
         };
         let mesh = Mesh::start(config, None);

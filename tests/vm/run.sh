@@ -156,8 +156,7 @@ restarts() {
 swarm() {
   local number token
   for number in 1 2; do
-    on $number "docker rm -f c$number && docker network rm web && docker plugin disable -f $PLUGIN &&
-      docker plugin set $PLUGIN WEAVE_PASSWORD_FILE= && docker plugin enable $PLUGIN"
+    on $number "docker rm -f c$number && docker network rm web"
   done
   start 3
   launch 3 WEAVE_PEERS=vm1 WEAVE_PUBLISH_PORTS=8081
@@ -165,6 +164,7 @@ swarm() {
   on 1 docker swarm init --advertise-addr 192.168.88.1 --dispatcher-heartbeat 30s
   token=$(on 1 docker swarm join-token -q worker)
   for number in 2 3; do join_swarm $number "$token"; done
+  for number in 1 2; do eventually on $number weave launch --unset password --force; done
   eventually on 1 "docker network create -d $PLUGIN --attachable open && docker network create -d $PLUGIN --attachable -o encrypted secret"
   on 1 docker service create -d --network open --name shop --mode global -p 8080:80 --no-resolve-image lab
   eventually eval '[[ $(on 1 docker service ps -q -f desired-state=running shop | wc -l) == 3 ]]'

@@ -91,6 +91,13 @@ impl Shared {
     /// Returns `None` if Docker does not respond, in which case addresses are not checked.
     async fn surroundings(&self) -> Option<Surroundings> {
         let docker_networks = self.deps.engine.all_networks().await.ok()?;
+
+        // A network that was just created may not have its segment yet.
+        for network in &docker_networks {
+            if let Err(error) = self.sharing().decide_if_shared(network).await {
+                tracing::warn!(%error, network = network.name, "failed to select a network's segment");
+            }
+        }
         Some(Surroundings {
             status: self.deps.networks.status(),
             docker_networks,
@@ -130,6 +137,9 @@ impl Shared {
                 .find(|other| other.id == id.as_str())?;
             Some(network.name.clone())
         };
+        if let Some(mistake) = wrong_subnet::find_ambiguous(subnet, &segment, status, name) {
+            return Err(refused(mistake));
+        }
         let default_subnet = self.deps.default_subnet;
         if let Some(mistake) = wrong_subnet::find(spec, &segment, default_subnet, status, name) {
             return Err(refused(mistake));

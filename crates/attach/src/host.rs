@@ -18,6 +18,14 @@ use super::target::Target;
 use super::{AttachError, Shared, refused};
 
 impl Shared {
+    pub(super) fn sharing(&self) -> SharingResolver<'_> {
+        SharingResolver {
+            engine: &self.deps.engine,
+            ipam: &self.deps.ipam,
+            networks: &self.deps.networks,
+        }
+    }
+
     /// Gives the host an address for each target, or one in the default subnet if there is none.
     pub(super) async fn expose(
         &self,
@@ -132,12 +140,8 @@ impl Shared {
             )));
         };
 
-        let resolver = SharingResolver {
-            engine: &deps.engine,
-            ipam: &deps.ipam,
-            networks: &deps.networks,
-        };
-        match resolver
+        match self
+            .sharing()
             .spec_for_use(&network, &deps.policy)
             .await
             .map_err(refused)?

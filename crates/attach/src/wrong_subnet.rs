@@ -44,6 +44,29 @@ pub(super) fn find(
     ))
 }
 
+/// Returns an error message if `subnet` has selected `wanted`, but is another network's as well.
+pub(super) fn find_ambiguous(
+    subnet: IpNet,
+    wanted: &SegmentId,
+    status: &NetworkStatus,
+    name: impl Fn(&NetworkId) -> Option<String>,
+) -> Option<String> {
+    let mut names = Vec::new();
+    for segment in &status.segments {
+        if segment.segment.is_of_network_with([subnet]) {
+            names.extend(segment.networks.iter().find_map(&name));
+        }
+    }
+
+    (wanted.is_of_network_with([subnet]) && names.len() > 1).then(|| {
+        format!(
+            "subnet {subnet} belongs to the networks {}: use `docker network connect NETWORK \
+             CONTAINER` or `weave expose NETWORK` instead",
+            names.join(" and ")
+        )
+    })
+}
+
 /// Returns the subnet and name of the first Docker network that contains the address `given`,
 /// other than one on the default subnet.
 fn enclosing_network(

@@ -487,6 +487,7 @@ mod tests {
             host: "host".to_owned(),
             segment: network("traefik.").segment,
             subnets: Vec::new(),
+            access: None,
         };
         let networks = Records::from_iter([("web", record.encode())]);
         fixture.deliver(2, Reachable);

@@ -33,6 +33,18 @@ pub enum Host {
 }
 
 impl PeerAddress {
+    /// Parses what an operator has given as a host. A key would be sent to the DNS server.
+    ///
+    /// # Errors
+    /// Fails if `text` is malformed, or is a key.
+    pub fn parse_input(text: &str) -> Result<Self, ParseError> {
+        if text::has_key(text) {
+            let expected = "a host, not a key, which belongs in WEAVE_PASSWORD";
+            return Err(ParseError::new(expected, text));
+        }
+        text.parse()
+    }
+
     /// Returns the hostname or IP address.
     pub const fn host(&self) -> &Host {
         &self.host
@@ -81,7 +93,7 @@ pub fn parse_file(bytes: &[u8]) -> Result<Vec<PeerAddress>, ParseError> {
         .flat_map(text::words);
 
     match words.clone().count() {
-        ..=MAX_LISTED_PEERS => words.map(str::parse).collect(),
+        ..=MAX_LISTED_PEERS => words.map(PeerAddress::parse_input).collect(),
         count => Err(ParseError::new("at most 1,024 hosts", count.to_string())),
     }
 }

@@ -42,6 +42,16 @@ pub fn shell_quote(text: &str) -> Cow<'_, str> {
     quoted.expect("NUL is the only character that can be refused")
 }
 
+/// Returns whether `text` contains a key as `weave password` prints it, even a mangled one.
+pub fn has_key(text: &str) -> bool {
+    text.to_ascii_lowercase().contains("weavekey-")
+}
+
+/// Returns rejected input for a message, or a stand-in if it contains a key.
+pub fn hide_key(text: &str) -> &str {
+    if has_key(text) { "***" } else { text }
+}
+
 /// Replaces control characters, with which a name could command a terminal or pose as another line.
 pub fn printable(text: impl ToString) -> String {
     let text = text.to_string();

@@ -36,7 +36,7 @@ pub struct ParseError {
 impl ParseError {
     /// Creates an error from the expected format and the rejected input.
     pub fn new(expected: &'static str, got: impl Into<String>) -> Self {
-        let mut got = got.into();
+        let mut got = crate::text::hide_key(&got.into()).to_owned();
         if let Some((end, _)) = got.char_indices().nth(MAX_REPEATED_CHARS) {
             got = format!("{}...", &got[..end]);
         }
@@ -388,12 +388,31 @@ impl SegmentId {
         Self(format!("name:{name}").into())
     }
 
-    /// Returns the segment of local-scope networks that have these subnets and no explicit segment
-    /// name.
+    /// Returns the segment that these subnets select alone, as they do for `weave attach`.
     pub fn of_subnets(subnets: impl IntoIterator<Item = ipnet::IpNet>) -> Self {
         let mut subnets: Vec<_> = subnets.into_iter().map(|s| s.trunc().to_string()).collect();
         subnets.sort();
         Self(format!("subnet:{}", subnets.join("+")).into())
+    }
+
+    /// Returns the segment of local-scope networks that have these subnets, and this name in Docker.
+    pub fn of_network(name: &str, subnets: impl IntoIterator<Item = ipnet::IpNet>) -> Self {
+        // Docker allows any text as a name, whereas a segment appears in records and commands.
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+        let of_subnets = Self::of_subnets(subnets);
+        if name.len() <= 128 && name.chars().all(is_plain) {
+            return Self(format!("{of_subnets}@{name}").into());
+        }
+
+        let digest = Sha256::digest(name);
+        let hex = String::from_iter(digest[..16].iter().map(|byte| format!("{byte:02x}")));
+        Self(format!("{of_subnets}@+{hex}").into())
+    }
+
+    /// Returns whether this is the segment [of a network](Self::of_network) with these subnets.
+    pub fn is_of_network_with(&self, subnets: impl IntoIterator<Item = ipnet::IpNet>) -> bool {
+        let rest = self.0.strip_prefix(Self::of_subnets(subnets).as_str());
+        rest.is_some_and(|rest| rest.starts_with('@'))
     }
 
     /// Returns the segment of a local-scope network that is confined to its host.

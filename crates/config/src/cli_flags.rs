@@ -9,6 +9,7 @@ use std::{io, path};
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use thiserror::Error;
+use weave_common::text::hide_key;
 
 use super::load::has_setting_prefix;
 use super::password::MAX_PASSWORD_LEN;
@@ -28,7 +29,8 @@ pub struct InvalidSetting(String);
 impl InvalidSetting {
     /// Creates an error in clap's format. `value` is `None` if it must not be shown.
     pub fn new(name: &str, value: Option<&str>, reason: impl Display) -> Self {
-        let value = value.map(|value| format!(" '{value}'")).unwrap_or_default();
+        let value = value.map(|value| format!(" '{}'", hide_key(value)));
+        let value = value.unwrap_or_default();
         Self(format!("invalid value{value} for '{name}': {reason}"))
     }
 }
@@ -280,7 +282,7 @@ fn check(setting: &Setting, text: &str) -> Result<(), ValueError> {
         }
     }
 
-    // `weave launch` stores the password as a line of the password file.
+    // Every password must also work as a line of a password file.
     let is_one_line = !text.trim_end().contains(['\n', '\r']);
     if setting.is_secret() && (!is_one_line || text.len() > MAX_PASSWORD_LEN) {
         return Err(ValueError::UnstorablePassword);

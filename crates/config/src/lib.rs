@@ -36,7 +36,7 @@ pub use self::file::read_small;
 pub use self::ipalloc::AllocationInit;
 pub use self::load::{LoadedSettings, Rejected};
 pub use self::log_filter::LogFilter;
-pub use self::password::{PasswordState, STORED_PASSWORD, UnfitPassword, check_new_password};
+pub use self::password::{MAX_PASSWORD_LEN, PasswordFileError, read_password_file};
 pub use self::ports::ControlPort;
 pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};
 pub use self::raw::RawSettings;

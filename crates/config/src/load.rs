@@ -2,17 +2,14 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::path::Path;
 
 use figment::Figment;
 use serde::{Deserialize, Serialize};
-use weave_common::paths::Paths;
+use weave_common::text::hide_key;
 
 use super::layer::{self, Layer};
-use super::settings::{
-    self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, PASSWORD_FILE, Setting, Settings, Shape,
-};
-use super::{PasswordState, STORED_PASSWORD, Source, daemon_flags, password, quoting, retired};
+use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, Setting, Settings, Shape};
+use super::{Source, daemon_flags, quoting, retired};
 
 /// Maximum number of list entries per setting and source.
 const MAX_LIST: usize = 256;
@@ -75,7 +72,6 @@ impl Settings {
     pub fn load(
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         arguments: &[String],
-        paths: &Paths,
     ) -> (Self, Vec<Rejected>) {
         let mut loader = Loader::default();
         let (variables, extra_args) = loader.read_variables(environment);
@@ -84,27 +80,13 @@ impl Settings {
             .admerge(loader.read_flags(Source::ExtraArgs, &extra_args))
             .admerge(loader.read_flags(Source::CommandLine, arguments));
 
-        // Launch clears the password when it stores it, so one that is set as well is newer.
-        let mut given = loader.extract(&figment);
-        let names_stored_file = given.password_file.as_deref() == Some(Path::new(STORED_PASSWORD));
-        if given.password.is_some() && names_stored_file {
-            given.password_file = None;
-        }
-
-        // These two layers depend on the merged values of the others.
-        let figment = figment
-            .merge(loader.check_default_subnet(&given))
-            .merge(loader.read_password_file(&given, paths));
+        // This layer depends on the merged values of the others.
+        let given = loader.extract(&figment);
+        let figment = figment.merge(loader.check_default_subnet(&given));
 
         let mut settings = loader.extract(&figment);
         settings.sources = layer::sources(&figment);
-        settings.password_file = given.password_file;
-
-        // Fail closed: running without the intended password would let this host pair.
-        settings.password_state = loader.password_state(&settings);
-        if settings.password_state == PasswordState::Lost {
-            settings.password = Some(password::random());
-        }
+        settings.lost_password = loader.lost_password();
 
         // A mistyped restriction must not open the published ports at all addresses.
         let mut rejected_settings = loader.rejected.iter().filter_map(|(setting, _)| *setting);
@@ -214,13 +196,6 @@ impl Loader {
             Shape::One | Shape::Switch => Some(setting),
         };
 
-        // Commands in remedies and documents get copied as they are.
-        if setting.is_secret() && ["...", "\u{2026}"].contains(&text.trim()) {
-            let reason = "expected a random password in place of the dots";
-            self.reject(fallback, name, None, reason);
-            return;
-        }
-
         for entry in setting.entries(text) {
             if layer.list_len(setting) == MAX_LIST {
                 let reason =
@@ -248,22 +223,6 @@ impl Loader {
             layer = layer.with(KEY, None);
         }
         layer
-    }
-
-    /// Reads the password file, if any. It replaces the password.
-    fn read_password_file(&mut self, given: &Settings, paths: &Paths) -> Layer {
-        let layer = Layer::new(Source::File);
-        let Some(file) = &given.password_file else {
-            return layer;
-        };
-
-        match password::read(file, paths) {
-            Ok(password) => layer.with(PASSWORD, Some(password.reveal())),
-            Err(error) => {
-                self.reject_value(given, PASSWORD_FILE, error.to_string());
-                layer
-            }
-        }
     }
 
     /// Extracts the settings. The layers hold only valid values, so a failure is a bug; the
@@ -329,35 +288,20 @@ impl Loader {
         self.reject(password, name, None, reason);
     }
 
-    fn password_state(&self, settings: &Settings) -> PasswordState {
-        if self
-            .rejected
-            .iter()
-            .any(|(setting, _)| loses_password(*setting))
-        {
-            PasswordState::Lost
-        } else if settings.sources.get(PASSWORD) == Some(&Source::File) {
-            PasswordState::FromFile
-        } else if settings.password.is_some() {
-            PasswordState::Set
-        } else {
-            PasswordState::NotSet
-        }
+    fn lost_password(&self) -> Option<String> {
+        let mut all = self.rejected.iter();
+        let (_, first) = all.find(|(setting, _)| loses_password(*setting))?;
+        Some(format!("{} is invalid: {}", first.setting, first.reason))
     }
 
     /// Returns all rejections, each with the effective value of its setting.
     fn finish(mut self, settings: &Settings) -> Vec<Rejected> {
-        // A missing password blocks all peers, so list it first, where truncation cannot drop it.
-        self.rejected
-            .sort_by_key(|(setting, _)| !loses_password(*setting));
         self.rejected.truncate(MAX_REJECTED);
 
         let mut all = Vec::new();
-        for (mut setting, mut rejected) in self.rejected {
-            // For an unusable password file, what matters is the password that is used instead.
-            if loses_password(setting) {
-                setting = settings::by_key(PASSWORD);
-            }
+        for (setting, mut rejected) in self.rejected {
+            // The password in effect is the one in the host's state.
+            let setting = setting.filter(|setting| !setting.guards_mesh());
             rejected.effective = setting.map(|setting| settings.display(setting));
             all.push(rejected);
         }
@@ -377,7 +321,8 @@ pub(super) fn has_setting_prefix(name: &str) -> bool {
 
 /// Makes rejected input safe to print on one line.
 fn sanitise(text: &str) -> String {
-    text.chars()
+    hide_key(text)
+        .chars()
         .map(|c| if c.is_control() { '\u{fffd}' } else { c })
         .take(MAX_DISPLAY_LEN)
         .collect()

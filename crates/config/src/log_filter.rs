@@ -39,6 +39,7 @@ const MODULES: &[&str] = &[
     "mesh",
     "multicast",
     "network",
+    "password",
     "plugin",
     "policy",
     "proxy",

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_common::paths::Paths;
-
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, Setting, Shape};
 use super::{Rejected, Settings, daemon_flags, quoting, retired, values};
 
@@ -47,12 +45,12 @@ impl RawSettings {
         raw
     }
 
-    /// Fills in unspecified settings from `previous`. A new password or password file replaces all
-    /// of the previous password settings.
+    /// Fills in unspecified settings from `previous`. A new password or password file replaces the
+    /// previous password, and garbled arguments that may have held one.
     #[must_use]
     pub fn or(mut self, mut previous: Self) -> Self {
         if self.contains(PASSWORD) || self.contains(PASSWORD_FILE) {
-            for name in [PASSWORD, PASSWORD_FILE, EXTRA_ARGS] {
+            for name in [PASSWORD, EXTRA_ARGS] {
                 previous.0.remove(name);
             }
         }
@@ -71,11 +69,6 @@ impl RawSettings {
             return Err("expected the flag or variable of a setting, like mtu or WEAVE_MTU");
         };
 
-        if setting.guards_mesh() {
-            return Err(
-                "a mesh always has a password; to replace it, run `weave password --change`",
-            );
-        }
         if setting.key == "no_dns" {
             return Ok("WEAVE_DNS");
         }
@@ -103,15 +96,6 @@ impl RawSettings {
             }
         }
         flags
-    }
-
-    /// Replaces the password settings with a reference to `file`.
-    #[must_use]
-    pub fn with_password_file(mut self, file: &str) -> Self {
-        for (name, value) in [(PASSWORD, ""), (PASSWORD_FILE, file)] {
-            self.0.insert(name.to_owned(), value.to_owned());
-        }
-        self
     }
 
     /// Gives each variable that is unset or empty its value in `defaults`.
@@ -146,10 +130,10 @@ impl RawSettings {
     }
 
     /// Parses these settings as the daemon will, and returns them with those that it will reject.
-    pub fn load(&self, paths: &Paths) -> (Settings, Vec<Rejected>) {
+    pub fn load(&self) -> (Settings, Vec<Rejected>) {
         let variables = self.variables().into_iter();
         let environment = variables.map(|(name, value)| (name.into(), value.into()));
-        Settings::load(environment, &[], paths)
+        Settings::load(environment, &[])
     }
 
     fn add_args(&mut self, args: &[String]) {
@@ -189,7 +173,6 @@ impl RawSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PasswordState;
 
     fn raw(variables: &[(&str, &str)], line: &str) -> RawSettings {
         let variables = variables
@@ -246,6 +229,7 @@ WEAVE_STATUS_ADDR=
         let expected = "\
 EXTRA_ARGS='-H=unix:///x'
 WEAVE_PASSWORD=new
+WEAVE_PASSWORD_FILE=/run/p
 WEAVE_PEERS=h3
 WEAVE_PORT=7001
 ";
@@ -253,33 +237,24 @@ WEAVE_PORT=7001
     }
 
     #[test]
-    fn a_password_file_replaces_the_password() {
-        let raw = raw(&[("EXTRA_ARGS", "--password 'x y' h1")], "").with_password_file("/run/p");
-        assert_eq!(
-            display(&raw),
-            "EXTRA_ARGS=\nWEAVE_PASSWORD=\nWEAVE_PASSWORD_FILE=/run/p\nWEAVE_PEERS=h1\n"
-        );
-    }
-
-    #[test]
     fn invalid_quoting_fails_closed_until_a_new_password_is_given() {
         let previous = raw(&[("EXTRA_ARGS", "--password 'x")], "");
         let state = |line| {
             let merged = raw(&[], line).or(previous.clone());
-            merged.load(&Paths::of_host()).0.password_state
+            merged.load().0.lost_password
         };
-        assert_eq!(state("-H=unix:///x"), PasswordState::Lost);
-        assert_eq!(state("--password=y"), PasswordState::Set);
+        assert!(state("-H=unix:///x").is_some());
+        assert_eq!(state("--password=y"), None);
     }
 
     #[test]
-    fn any_setting_but_the_password_can_be_unset() {
+    fn any_setting_can_be_unset() {
         let names = ["mtu", "WEAVE_PORT", "--no-dns", "H"];
         let names = names.map(|name| RawSettings::parse_unset(name).unwrap());
         let previous = raw(&[], "--mtu=1400 --port=7000 --no-dns -H=unix:///x h1");
         assert_eq!(previous.without(&names), raw(&[], "h1"));
 
-        for name in ["password", "WEAVE_PASSWORD_FILE", "mut", ""] {
+        for name in ["mut", ""] {
             assert!(RawSettings::parse_unset(name).is_err(), "{name}");
         }
     }

@@ -16,7 +16,7 @@ use weave_common::types::{DnsName, Secret};
 use super::values::{
     self, DnsMode, LegacySocket, Scope, Show, any, named, number, parsed, some, switch,
 };
-use super::{AllocationInit, ControlPort, LogFilter, PasswordState, ProxyAddress, Source};
+use super::{AllocationInit, ControlPort, LogFilter, ProxyAddress, Source};
 
 /// The defaults of `weave launch` and `weave daemon`. These settings are unset in a plugin that was
 /// installed with `docker plugin install`.
@@ -94,8 +94,8 @@ macro_rules! settings {
         #[allow(rustdoc::broken_intra_doc_links, reason = "brackets mark optional syntax")]
         pub struct Settings {
             $(#[doc = $help] pub $field: $type,)*
-            /// The source of `password`.
-            pub password_state: PasswordState,
+            /// Why input that may have held a password was rejected, if any was.
+            pub lost_password: Option<String>,
             /// The source of each setting, by key. A missing one has its default.
             pub(super) sources: BTreeMap<&'static str, Source>,
         }
@@ -104,7 +104,7 @@ macro_rules! settings {
             fn default() -> Self {
                 Self {
                     $($field: $default,)*
-                    password_state: PasswordState::NotSet,
+                    lost_password: None,
                     sources: BTreeMap::new(),
                 }
             }
@@ -133,9 +133,9 @@ macro_rules! settings {
 settings! {
     /// Hosts to connect to, as HOST[:PORT], separated by spaces or commas
     "WEAVE_PEERS", "--peers" => List("HOSTS") peers: Vec<PeerAddress> = Vec::new(), "none";
-        parsed,
+        values::peer,
 
-    /// Authenticate other hosts and encrypt all traffic with this password
+    /// Admit the hosts that have this password, instead of pairing or a swarm's certificates
     "WEAVE_PASSWORD", "--password" => One("PASSWORD") password: Option<Secret> = None, "not set";
         any,
 
@@ -320,7 +320,7 @@ settings! {
 /// Keys of the settings that need special handling.
 pub(super) const PEERS: &str = "peers";
 pub(super) const PASSWORD: &str = "password";
-pub(super) const PASSWORD_FILE: &str = "password_file";
+const PASSWORD_FILE: &str = "password_file";
 
 /// The environment variable that holds additional command-line flags.
 pub(super) const EXTRA_ARGS: &str = "EXTRA_ARGS";
@@ -445,7 +445,7 @@ impl Settings {
     /// Formats the value of `setting` for display. Passwords are redacted.
     pub(super) fn display(&self, setting: &Setting) -> String {
         match setting.key {
-            PASSWORD => self.password_state.to_string(),
+            PASSWORD if self.password.is_some() => "set".to_owned(),
             _ => (setting.show)(self),
         }
     }

@@ -28,7 +28,7 @@ pub(super) fn check(name: &str, good: &[(&str, &str)], bad: &[&str]) {
 fn load(environment: &[(&str, &str)], arguments: &[&str]) -> (Settings, Vec<Rejected>) {
     let environment = environment.iter().map(|(n, v)| (n.into(), v.into()));
     let arguments: Vec<_> = arguments.iter().map(|a| (*a).to_owned()).collect();
-    Settings::load(environment, &arguments, &Paths::of_host())
+    Settings::load(environment, &arguments)
 }
 
 fn value(settings: &Settings, name: &str) -> String {
@@ -273,59 +273,36 @@ fn a_default_subnet_outside_the_range_is_refused() {
 }
 
 #[test]
-fn the_password_file_takes_precedence_and_its_newline_is_stripped() {
+fn an_unusable_password_file_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("password");
-    std::fs::write(&file, " of the file \nsecond line\n").unwrap();
-    let (settings, rejected) = load(
-        &[
-            ("WEAVE_PASSWORD", "other"),
-            ("WEAVE_PASSWORD_FILE", file.to_str().unwrap()),
-        ],
-        &[],
-    );
-    assert_eq!(rejected, vec![]);
-    assert_eq!(
-        settings.password.as_ref().unwrap().reveal(),
-        " of the file "
-    );
-    assert_eq!(settings.password_state, PasswordState::FromFile);
-}
-
-#[test]
-fn a_password_overrides_the_one_that_launch_has_stored() {
-    let (settings, rejected) = load(
-        &[
-            ("WEAVE_PASSWORD", "newer"),
-            ("WEAVE_PASSWORD_FILE", super::STORED_PASSWORD),
-        ],
-        &[],
-    );
-
-    assert_eq!(rejected, vec![]);
-    assert_eq!(settings.password.as_ref().unwrap().reveal(), "newer");
-    assert_eq!(settings.password_state, PasswordState::Set);
-    assert_eq!(settings.password_file, None);
-}
-
-#[test]
-fn an_unavailable_password_fails_closed() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| dir.path().join(name);
     std::fs::write(path("empty"), "\n").unwrap();
     std::fs::write(path("binary"), [0xff]).unwrap();
     std::fs::write(path("large"), vec![b'x'; 5000]).unwrap();
-    nix::unistd::mkfifo(path("pipe").as_str(), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    nix::unistd::mkfifo(&path("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     for file in ["absent", "empty", "binary", "large", "pipe", "."] {
-        let file = path(file);
-        assert_fails_closed(
-            load(
-                &[("WEAVE_PASSWORD", "x"), ("WEAVE_PASSWORD_FILE", &file)],
-                &[],
-            ),
-            &file,
-        );
+        let error = super::read_password_file(&path(file), &Paths::of_host()).unwrap_err();
+        assert_eq!(error.is_absence(), ["absent", "empty"].contains(&file));
     }
+}
+
+#[test]
+fn a_key_is_no_host_and_is_not_repeated() {
+    let key = "WEAVEKEY-1-k3Jd8a1Qz";
+    for (name, text) in [
+        ("WEAVE_PEERS", format!("h1 {key}")),
+        ("WEAVE_PEERS", format!("h1,{}:6783", key.to_lowercase())),
+        ("EXTRA_ARGS", format!("h1 {key}")),
+    ] {
+        let (settings, rejected) = load(&[(name, &text)], &[]);
+        assert_eq!(rejected.len(), 1, "{text}");
+        let shown = format!("{settings:?} {rejected:?}").to_lowercase();
+        assert!(!shown.contains("k3jd8a1qz"), "{shown}");
+    }
+}
+
+#[test]
+fn a_garbled_password_setting_fails_closed() {
     assert_fails_closed(load(&[("WEAVE_PASWORD", "x")], &[]), "variable");
     assert_fails_closed(load(&[], &["--password"]), "no value");
     assert_fails_closed(load(&[], &["--password="]), "empty value");
@@ -337,35 +314,16 @@ fn an_unavailable_password_fails_closed() {
         load(&[], &[&flood[..], &["--password"]].concat()),
         "flood after",
     );
-    let elsewhere = [("WEAVE_PASSWORD_FILE".into(), "/etc/weave".into())];
-    assert_fails_closed(
-        Settings::load(elsewhere, &[], &Paths::below(dir.path())),
-        "no such file",
-    );
     for name in ["WEAVE_PASSWORD", "EXTRA_ARGS"] {
         let not_utf8 = [(name.into(), OsString::from_vec(vec![0xff]))];
-        assert_fails_closed(Settings::load(not_utf8, &[], &Paths::of_host()), name);
+        assert_fails_closed(Settings::load(not_utf8, &[]), name);
     }
 }
 
 fn assert_fails_closed((settings, rejected): (Settings, Vec<Rejected>), case: &str) {
-    assert_eq!(settings.password_state, PasswordState::Lost, "{case}");
-    let password = settings.password.unwrap();
-    assert_eq!(password.reveal().len(), 64, "{case}");
-    assert_ne!(password, load(&[], &["--password"]).0.password.unwrap());
-    let effective = rejected.first().unwrap().effective.clone().unwrap();
-    assert!(
-        effective.contains("a random password"),
-        "{case}: {effective}"
-    );
+    let cause = settings.lost_password.expect(case);
+    assert!(!cause.contains("hunter2"), "{case}");
     assert!(!format!("{rejected:?}").contains("hunter2"), "{case}");
-}
-
-#[test]
-fn the_dots_of_a_copied_command_are_no_password() {
-    for dots in ["...", "\u{2026}", "... "] {
-        assert_fails_closed(load(&[("WEAVE_PASSWORD", dots)], &[]), dots);
-    }
 }
 
 #[test]
@@ -520,9 +478,8 @@ proptest! {
             [("EXTRA_ARGS".into(), flag), ("WEAVE_NOTHING".into(), quoted)]
         });
         let environment = environment.into_iter().map(|(n, v)| (n.into(), v.into()));
-        let (settings, rejected) = Settings::load(environment, &args, &Paths::of_host());
-        prop_assert!(settings.password.is_some());
-        prop_assert_ne!(settings.password_state, PasswordState::NotSet);
+        let (settings, rejected) = Settings::load(environment, &args);
+        prop_assert!(settings.password.is_some() || settings.lost_password.is_some());
         let output = format!("{settings:?} {rejected:?} {:?}", settings.effective());
         prop_assert!(!output.contains(&secret), "{}", output);
     }

@@ -58,13 +58,12 @@ impl Settings {
 
 #[cfg(test)]
 mod tests {
-    use weave_common::paths::Paths;
 
     use super::*;
 
     fn source(line: &str) -> TlsSource {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let (settings, rejected) = Settings::load([], &args, &Paths::of_host());
+        let (settings, rejected) = Settings::load([], &args);
         assert_eq!(rejected, []);
         settings.proxy_tls()
     }

@@ -104,6 +104,11 @@ pub(super) fn parsed<T: FromStr<Err = ParseError>>(text: &str) -> ParseResult<T>
     text.parse().map_err(|error: ParseError| error.expected)
 }
 
+/// Parses the address of a host.
+pub(super) fn peer(text: &str) -> ParseResult<PeerAddress> {
+    PeerAddress::parse_input(text).map_err(|error| error.expected)
+}
+
 /// Returns a case-insensitive parser for the variants of an enum.
 pub(super) fn named<T: ValueEnum>(expected: &'static str) -> impl Fn(&str) -> ParseResult<T> {
     move |text| T::from_str(text, true).map_err(|_| expected)

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use weave_common::paths::Paths;
 use weave_common::peer_address::PeerAddress;
-use weave_common::types::{PeerId, Secret};
+use weave_common::types::PeerId;
 use weave_resolver::Resolver;
 
 use super::dial::KnownPeer;
 use super::lapsed::Lapse;
+use super::password::PasswordKeys;
 use super::session::membership::Swarm;
 use super::signature::Signer;
 
@@ -35,9 +36,11 @@ pub struct MeshConfig {
     pub trusted: Vec<IpNet>,
     /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
     pub port: u16,
-    /// The shared password with which peers authenticate each other, unless it has been rotated.
+    /// The keys of the password with which peers authenticate each other, unless it has been rotated.
     /// Without one, a standalone host [pairs](crate::password::pairing).
-    pub password: Option<Secret>,
+    pub password: Option<PasswordKeys>,
+    /// Whether the operator has given a password that was refused. The host then pairs only on request.
+    pub is_password_refused: bool,
     /// This host's swarm credentials, which authenticate peers if no password is set.
     pub swarm: Swarm,
     /// Whether to dial peers that are discovered through gossip.
@@ -76,6 +79,7 @@ impl Default for MeshConfig {
             trusted: Vec::new(),
             port: DEFAULT_PORT,
             password: None,
+            is_password_refused: false,
             swarm: Swarm::None,
             discovery: true,
             conn_limit: 200,

@@ -202,7 +202,7 @@ fn rotations() {
     let info = RotationInfo {
         proof: keyring.proof_for(ONE),
         is_stored: true,
-        has_outdated_setting: true,
+        reserved: true,
     };
     assert_format(
         "record/rotation",
@@ -415,7 +415,7 @@ async fn unknown_kinds_and_fields_are_forwarded() {
             bind: Some(Ipv4Addr::LOCALHOST.into()),
             port: 0,
             discovery: false,
-            password: Some(PasswordKey([3; 32]).token()),
+            password: Some(PasswordKey([3; 32]).into()),
             targets: vec![("test".to_owned(), targets.into_iter().collect())],
             ..MeshConfig::default()
         };

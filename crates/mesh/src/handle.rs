@@ -202,15 +202,13 @@ impl Mesh {
         self.change(|shell| shell.state.remove_without_password(peer, Instant::now()));
     }
 
-    /// Replaces the password from the settings. That is possible
-    /// only if the mesh's own password stays the same. Blocks the thread for tens of milliseconds.
+    /// Replaces the password that this host was given.
     ///
     /// # Errors
     ///
-    /// See [`SetPasswordError`].
-    pub fn set_password(&self, password: &Secret) -> Result<(), SetPasswordError> {
-        let key = PasswordKeys::derive(password).map_err(SetPasswordError::Derivation)?;
-        self.change(|shell| shell.set_password(key))
+    /// Fails unless the mesh's own password stays the same.
+    pub fn set_password(&self, keys: PasswordKeys) -> Result<(), SetPasswordError> {
+        self.change(|shell| shell.set_password(keys))
     }
 
     /// Returns whether [`set_password`](Self::set_password) would succeed, because `password` is the

@@ -69,10 +69,11 @@ pub use self::index::{Found, Index};
 pub use self::password::RemovedHost;
 pub use self::password::pairing::WaitingHost;
 pub use self::peers::{FAILURE_TIMEOUT, PathCondition};
-pub use self::persistence::{check_state, peers_before_pairing};
+pub use self::persistence::{check_state, password_history, peers_before_pairing};
 pub use self::records::{Change, Records};
 pub use self::router::SendError;
 pub use self::state::{PublishError, RotateError};
+pub use self::trust::PasswordHistory;
 pub use crate::session::credentials::TunnelKeys;
 pub use crate::session::membership::{
     Member, Membership, Proof, Removed, Swarm, SwarmNode, swarm_id,
@@ -432,7 +433,7 @@ pub struct RotationStatus {
     pub removed: Vec<RemovedHost>,
     /// The members that are not known to have stored the latest replacement.
     pub pending: Vec<PeerId>,
-    /// The members whose settings still have a replaced password.
+    /// Always empty: a replaced password in the settings has no effect.
     pub outdated_settings: Vec<PeerId>,
     /// The members that have refused the latest replacement, because they have accepted a conflicting one.
     pub diverged: Vec<PeerId>,

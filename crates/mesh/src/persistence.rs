@@ -10,7 +10,7 @@ use weave_common::warnings::{Code, Warning, WarningSource};
 
 use super::dial::KnownPeer;
 use super::session::membership::{Proof, Removed};
-use super::trust::Trust;
+use super::trust::{PasswordHistory, Trust};
 use crate::session::identity::Identity;
 
 /// The known peers, through which a restarted host finds the mesh again.
@@ -95,6 +95,14 @@ pub fn check_state(store: &Store) -> Result<(), StoreError> {
     Identity::read(store)?;
     TRUST.load(store)?;
     Ok(())
+}
+
+/// Returns the passwords that the mesh has used, or `None` if it has never run on this host.
+pub fn password_history(store: &Store) -> Option<PasswordHistory> {
+    match TRUST.load_if_present(store) {
+        Ok(trust) => trust.as_ref().map(Trust::history),
+        Err(_) => Some(PasswordHistory::default()),
+    }
 }
 
 /// Returns the nicknames of the known peers, if the state is that of a version without pairing.

@@ -72,8 +72,6 @@ pub(super) struct Shell {
     pub(super) persistent: watch::Sender<PersistentState>,
     /// The latest rotation of the password that is on disk.
     pub(super) stored_rotation: watch::Sender<Option<RotationId>>,
-    /// The keys of the password in the settings.
-    configured_keys: Option<PasswordKeys>,
     /// The credentials with which peers can join. They are stored together with the lapsed peers.
     accepted: BTreeSet<Credential>,
     /// The unresolved targets, watched by the resolver task.
@@ -118,11 +116,10 @@ impl Shell {
         let port = listening.as_ref().map_or(config.port, SocketAddr::port);
         let state_config = state_config(&config, &identity, &persistent, port);
         let rng = ChaCha8Rng::from_seed(rand::random());
-        let configured_keys = derive_key(&config, &warnings);
         let trust = persistent.trust.as_mut();
         let pairing = trust.map(|trust| trust.ensure_pairing(&persistent.peers).clone());
         let trust = persistent.trust.as_mut();
-        let passwords = select_passwords(configured_keys.clone(), &config.swarm, trust);
+        let passwords = select_passwords(config.password.clone(), &config.swarm, trust);
         let credentials = Credentials::new(identity, passwords.clone(), &config.nickname, port);
         let trust = persistent.trust.as_ref();
         let accepted = trust
@@ -134,7 +131,6 @@ impl Shell {
             credentials: Arc::new(credentials),
             persistent: watch::Sender::new(persistent),
             stored_rotation: watch::Sender::new(passwords.rotation()),
-            configured_keys,
             accepted,
             configured: watch::Sender::new(config.targets.iter().cloned().collect()),
             choices: watch::Sender::default(),
@@ -159,6 +155,9 @@ impl Shell {
         shell.state.handle_passwords(passwords, Instant::now());
         if let Some(pairing) = pairing {
             shell.state.handle_pairing(pairing);
+        }
+        if shell.config.is_password_refused {
+            shell.state.handle_password_refused();
         }
         shell.renew_membership();
 
@@ -262,7 +261,7 @@ impl Shell {
         });
     }
 
-    /// Returns whether the current password would stay the same with `key` in the settings.
+    /// Returns whether the current password would stay the same if the host were given `key`.
     pub(super) fn knows_password(&self, key: PasswordKeys) -> bool {
         let mut trust = self.persistent.borrow().trust.clone();
         let after = select_passwords(Some(key), &self.config.swarm, trust.as_mut());
@@ -270,22 +269,22 @@ impl Shell {
         after.rotation() == before.rotation() && after.current() == before.current()
     }
 
-    /// Replaces the key from the settings, provided that the current password stays the same.
+    /// Replaces the key that the host was given, provided that the current password stays the same.
     pub(super) fn set_password(&mut self, key: PasswordKeys) -> Result<(), SetPasswordError> {
         if !self.knows_password(key.clone()) {
-            return Err(SetPasswordError::OtherMesh);
+            return Err(SetPasswordError);
         }
 
-        self.configured_keys = Some(key);
+        self.config.password = Some(key);
         let passwords = self.reselect_passwords();
-        self.state.handle_reconfigured(passwords, Instant::now());
+        self.state.handle_reconfigured(passwords);
         Ok(())
     }
 
     /// Selects the passwords for future handshakes after a change of the settings or the swarm.
     fn reselect_passwords(&mut self) -> Passwords {
         let mut trust = self.persistent.borrow().trust.clone();
-        let configured = self.configured_keys.clone();
+        let configured = self.config.password.clone();
         let passwords = select_passwords(configured, &self.config.swarm, trust.as_mut());
 
         self.persistent
@@ -792,11 +791,11 @@ fn state_config(
     }
 }
 
-/// Returns the passwords to use, given the key from the settings and the stored `trust`, if that
+/// Returns the passwords to use, given the key that the host was given and the stored `trust`, if that
 /// is readable.
 ///
-/// In a swarm, the certificates take the place of a generated key. That includes one in the
-/// settings, or the hosts that have joined with it would be cut off from those that have paired.
+/// In a swarm, the certificates take the place of a generated key. That includes one that
+/// was given, or the hosts that have joined with it would be cut off from those that have paired.
 fn select_passwords(
     configured: Option<PasswordKeys>,
     swarm: &Swarm,
@@ -812,24 +811,6 @@ fn select_passwords(
     match trust {
         Some(trust) => trust.select_passwords(configured),
         None => Passwords::new(PasswordKey::random()),
-    }
-}
-
-/// Derives the key of the password, if one is set. Takes tens of milliseconds.
-fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKeys> {
-    match PasswordKeys::derive(config.password.as_ref()?) {
-        Ok(key) => Some(key),
-        Err(error) => {
-            let what = format!(
-                "failed to derive a key from the password: {error}; rejecting all other hosts"
-            );
-            let remedy = "check the password and the free memory, and restart the daemon";
-            warnings.add_permanent(
-                Warning::new(Code::MESH_UNAVAILABLE, what, remedy).about("password"),
-            );
-            // Leaving the key out would let this host pair.
-            Some(PasswordKey::random().into())
-        }
     }
 }
 
@@ -864,7 +845,7 @@ mod tests {
         MeshConfig {
             bind: Some(Ipv4Addr::LOCALHOST.into()),
             port: 0,
-            password: Some(PasswordKey([1; 32]).token()),
+            password: Some(PasswordKey([1; 32]).into()),
             targets: vec![(
                 "settings".to_owned(),
                 target.map(peer).into_iter().collect(),

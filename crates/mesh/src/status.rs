@@ -66,7 +66,6 @@ impl StatusView<'_> {
         let mut warnings = self.warnings(now);
         if let Some(rotation) = &rotation {
             warnings.extend(self.pending_warning(rotation));
-            warnings.extend(self.outdated_warning(rotation));
         }
         warnings.extend(self.diverged_warning());
 
@@ -140,12 +139,6 @@ impl StatusView<'_> {
             }
         }
 
-        let mut outdated_settings = Vec::from_iter(roster.outdated_settings());
-        outdated_settings.retain(|peer| *peer != self.config.id);
-        if roster.passwords().has_outdated_setting() {
-            outdated_settings.push(self.config.id);
-        }
-
         Some(RotationStatus {
             generation: keyring.generation(),
             author: keyring.author(),
@@ -156,7 +149,7 @@ impl StatusView<'_> {
                 .cloned()
                 .collect(),
             pending,
-            outdated_settings,
+            outdated_settings: Vec::new(),
             diverged: roster.diverged().collect(),
         })
     }
@@ -172,19 +165,6 @@ impl StatusView<'_> {
             "they learn of it when they reconnect; if one is gone for good, remove it with `weave \
              remove`",
         ).about("pending").local())
-    }
-
-    fn outdated_warning(&self, rotation: &RotationStatus) -> Option<Warning> {
-        let hosts = self.names(rotation.outdated_settings.iter().copied())?;
-        Some(Warning::new(
-            Code::PASSWORD_OUTDATED,
-            format!(
-                "these hosts are configured with a replaced password, which they ignore, but with \
-                 which a rebuilt one could join removed hosts: {hosts}"
-            ),
-            "replace it wherever hosts are provisioned, and launch each of them with the new one, \
-             as in `WEAVE_PASSWORD=$(weave password) weave launch`",
-        ).about("settings").local())
     }
 
     fn diverged_warning(&self) -> Option<Warning> {

@@ -23,7 +23,7 @@ const FORMAT: u8 = 1;
 #[serde(default)]
 pub(super) struct Trust {
     keyring: Option<StoredKeyring>,
-    /// Every password that this host's settings have had.
+    /// Every password that this host has been given.
     seen: BTreeSet<Fingerprint>,
     /// The passwords in `seen` that preceded the keyring, which therefore replaces them.
     superseded: BTreeSet<Fingerprint>,
@@ -41,6 +41,15 @@ pub(super) enum Credential {
     Password(Fingerprint),
     /// A certificate of the swarm with this ID.
     Swarm(String),
+}
+
+/// The passwords that the mesh has used on this host.
+#[derive(Debug, Default)]
+pub struct PasswordHistory {
+    /// All that it was ever given.
+    pub used: BTreeSet<Fingerprint>,
+    /// The chosen password with which it last admitted other hosts, unless it has had no session.
+    pub last: Option<PasswordKey>,
 }
 
 /// A keyring in base64.
@@ -66,7 +75,7 @@ impl Trust {
         })
     }
 
-    /// Returns the passwords to use, given the one in the settings, if any.
+    /// Returns the passwords to use, given the one that the host was given last, if any.
     ///
     /// The keyring replaces every password that this host or the mesh has had. A password that is
     /// new is the operator's way to move the host to another mesh, so it takes precedence. The
@@ -104,8 +113,8 @@ impl Trust {
         }
     }
 
-    /// Returns whether `weave password --change` has given a paired mesh a password. No host has that
-    /// in its settings.
+    /// Returns whether `weave password --change` has given a paired mesh a password. No host was
+    /// given that.
     pub(super) fn has_chosen_password(&self) -> bool {
         let pairing = self.pairing.as_ref();
         let keyring = pairing.and_then(|pairing| self.keyring_of(pairing.key()));
@@ -114,14 +123,32 @@ impl Trust {
 
     /// Returns whether the previous instance used `key`, or a keyring in its place.
     fn is_in_use(&self, key: &PasswordKey) -> bool {
-        let credential = Credential::Password(key.fingerprint());
-        self.accepted.contains(&credential) || self.keyring_of(key).is_some()
+        self.is_accepted(key) || self.keyring_of(key).is_some()
     }
 
     /// Returns the keyring if it takes the place of `key`.
     fn keyring_of(&self, key: &PasswordKey) -> Option<&Arc<Keyring>> {
         let StoredKeyring(keyring) = self.keyring.as_ref()?;
         (self.superseded.contains(&key.fingerprint()) || keyring.has_used(key)).then_some(keyring)
+    }
+
+    pub(super) fn history(&self) -> PasswordHistory {
+        let mut used = self.seen.clone();
+        for credential in &self.accepted {
+            if let Credential::Password(fingerprint) = credential {
+                used.insert(fingerprint.clone());
+            }
+        }
+
+        let key = self.pairing.as_ref().map(Pairing::key);
+        let last = key.filter(|key| !key.is_generated() && self.is_accepted(key));
+        let last = last.cloned();
+        PasswordHistory { used, last }
+    }
+
+    fn is_accepted(&self, key: &PasswordKey) -> bool {
+        let credential = Credential::Password(key.fingerprint());
+        self.accepted.contains(&credential)
     }
 
     pub(super) fn keyring(&self) -> Option<&Keyring> {

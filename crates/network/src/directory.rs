@@ -1,7 +1,7 @@
 //! The local-scope networks of other hosts, by their name in Docker.
 //!
-//! The name does not select a segment. But users expect networks of the same name to be one, so
-//! they must be told if that is not the case.
+//! Users expect networks of the same name to be one, with one policy. A new network therefore follows
+//! its namesakes, and users must be told if it cannot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use weave_common::subnet::overlap;
 use weave_common::types::{PeerId, SegmentId};
 use weave_mesh::{MeshEvent, Records, codec};
+
+use crate::AccessOptions;
 
 /// Format version of [`NetworkRecord`].
 const FORMAT_VERSION: u8 = 2;
@@ -26,17 +28,25 @@ pub struct NetworkRecord {
     pub segment: SegmentId,
     /// The network's subnets, sorted.
     pub subnets: Vec<IpNet>,
+    /// The policy that it was created with, or `None` if its host does not publish that.
+    #[serde(skip)]
+    pub access: Option<AccessOptions>,
 }
 
 impl NetworkRecord {
     /// Returns the record's value.
     pub fn encode(&self) -> Bytes {
-        codec::encode(FORMAT_VERSION, self)
+        match &self.access {
+            Some(access) => codec::encode(FORMAT_VERSION, &(self, &access.allow, access.audit)),
+            None => codec::encode(FORMAT_VERSION, self),
+        }
     }
 
     /// Returns `None` if the value is malformed or comes from a newer daemon.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        codec::decode(FORMAT_VERSION, value).ok()
+        let (record, access) = codec::decode_extended(FORMAT_VERSION, value).ok()?;
+        let access = access.map(|(allow, audit)| AccessOptions { allow, audit });
+        Some(Self { access, ..record })
     }
 }
 
@@ -117,7 +127,22 @@ mod tests {
             host: "host1".to_owned(),
             segment: SegmentId::of_host_network(&"n1".parse().unwrap()),
             subnets: vec!["172.18.0.0/16".parse().unwrap()],
+            access: None,
         }
+    }
+
+    #[test]
+    fn record_with_a_policy_matches_the_golden_file() {
+        let access = Some(AccessOptions {
+            allow: Some("web:80".into()),
+            audit: true,
+        });
+        weave_common::golden::assert_format(
+            "record/network-with-policy",
+            &NetworkRecord { access, ..record() },
+            NetworkRecord::encode,
+            NetworkRecord::decode,
+        );
     }
 
     #[test]

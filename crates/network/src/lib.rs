@@ -82,7 +82,7 @@ pub struct NetworkSpec {
 impl NetworkSpec {
     /// Returns the segment that the network belongs to.
     pub fn segment(&self) -> SegmentId {
-        if self.is_swarm() && !self.is_copy() {
+        if self.is_swarm() && !self.has_given_segment() {
             return SegmentId::of_swarm_network(&self.id);
         }
         if let Some(name) = &self.options.segment
@@ -111,8 +111,8 @@ impl NetworkSpec {
         self.options.vni.is_some()
     }
 
-    /// Returns whether `weave expose` has copied this network from one of Docker's.
-    fn is_copy(&self) -> bool {
+    /// Returns whether the segment is given, as it is if `weave expose` has copied a network.
+    fn has_given_segment(&self) -> bool {
         matches!(self.options.sharing, Sharing::Segment(_))
     }
 
@@ -131,12 +131,13 @@ impl NetworkSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Sharing {
-    /// Networks with the same subnets, which the user has specified.
+    /// Networks and attachments with the same subnets, whatever their names.
     #[default]
     BySubnets,
     /// Networks with this name, which the user has passed to our IPAM driver.
     ByName(String),
-    /// Networks of any scope on this segment, which belongs to the network named in `weave expose`.
+    /// Networks of any scope on this segment. It is that [of a name and subnets](SegmentId::of_network),
+    /// or that of the network named in `weave expose`.
     Segment(SegmentId),
     /// None, because an allocator chose a subnet of the Docker network with this ID.
     HostOnly(NetworkId),

@@ -279,6 +279,19 @@ impl Networks {
         Ok(())
     }
 
+    /// Replaces a network's options for network policy, also for its running containers.
+    pub async fn set_access(
+        &self,
+        id: &NetworkId,
+        access: AccessOptions,
+    ) -> Result<(), NetworkError> {
+        if self.with_state(|state| state.handle_access(id, access))? {
+            // A full disk must not leave the containers open.
+            warn_unsaved(self.save_definitions().await);
+        }
+        Ok(())
+    }
+
     /// Returns a network's definition, or `None` if the network is unknown.
     pub fn spec(&self, id: &NetworkId) -> Option<NetworkSpec> {
         self.with_state(|state| state.local().network(id).cloned())

@@ -100,9 +100,15 @@ impl Drivers {
         spec.options.sharing = sharing;
 
         // A swarm creates its networks whenever a node needs them, and gives each its own segment.
-        let known = self.networks.spec(&spec.id);
-        spec.options.is_unchecked =
-            spec.options.vni.is_none() && known.is_none_or(|known| known.options.is_unchecked);
+        spec.options.is_unchecked = spec.options.vni.is_none();
+
+        // A repeated request must not undo what has been decided since the first.
+        if let Some(known) = self.networks.spec(&spec.id)
+            && spec.options.is_unchecked
+            && known.pools == spec.pools
+        {
+            spec.options = known.options;
+        }
 
         self.ipam
             .bind_pools(&created.identified, &spec.id, &spec.segment())
@@ -634,17 +640,17 @@ mod tests {
 
         for (ipam, expected) in [
             (builtin(json!({"Subnet": "172.18.0.0/16"})), "host:n1"),
-            (builtin(with_range), "subnet:172.18.0.0/16"),
+            (builtin(with_range), "subnet:172.18.0.0/16@web"),
             (
                 builtin(json!({"Subnet": "10.5.0.0/16"})),
-                "subnet:10.5.0.0/16",
+                "subnet:10.5.0.0/16@web",
             ),
             (ours("10.48.16.0/20", ""), "host:n1"),
             (ours("10.48.16.0/20", "app"), "name:app"),
-            (ours("10.60.0.0/16", ""), "subnet:10.60.0.0/16"),
+            (ours("10.60.0.0/16", ""), "subnet:10.60.0.0/16@web"),
             (ours("10.32.0.0/12", "weave"), "subnet:10.32.0.0/12"),
         ] {
-            let definition = json!({"Id": "n1", "IPAM": ipam}).to_string();
+            let definition = json!({"Id": "n1", "Name": "web", "IPAM": ipam}).to_string();
             let responses = [("/networks/n1", definition.as_str()), ("/info", "{}")];
             let fake = FakeEngine::start(Some("1.41"), responses);
             let space = if ipam["Driver"] == "default" {

@@ -150,30 +150,6 @@ pub enum CallError {
         /// The error from Docker's API.
         source: EngineError,
     },
-    /// Equal subnets would join two networks that have different names.
-    #[error(
-        "network {network} has the same subnet as network {other}, so their containers would reach \
-         each other; recreate it with another subnet or, to join them, recreate both with the same \
-         `-o works.weave.network=NAME`"
-    )]
-    MergedNetwork {
-        /// The network's name.
-        network: String,
-        /// The name and the host of the other network.
-        other: String,
-    },
-    /// A new network lacks the policy that it has on another host.
-    #[error(
-        "network {network} has the option works.weave.allow on other hosts, but not on this one, so \
-         its containers would be open to everyone; recreate it with -o {option}, or with \
-         -o 'works.weave.allow=*' to open them"
-    )]
-    MissingPolicy {
-        /// The network's name.
-        network: String,
-        /// The option of the other hosts, quoted for the shell.
-        option: String,
-    },
     /// A network is confined to this host, although its name suggests that it spans hosts.
     #[error(
         "network {network} is separate from the network of the same name on host {host}, because \

@@ -25,6 +25,7 @@ mod open_networks;
 pub mod plugin_socket;
 mod reused_address;
 pub mod scope;
+pub mod shared_policy;
 pub mod sharing;
 pub mod socket_file;
 pub mod sockets;

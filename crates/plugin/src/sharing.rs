@@ -5,8 +5,8 @@
 //! networks. A network with such a subnet is therefore confined to its host.
 //!
 //! Docker tells a network driver neither the network's name nor who chose its subnets, and its API
-//! lists a network only after the driver has created it. A network whose subnet could have been
-//! chosen therefore starts as [`Sharing::Undecided`], and its definition decides later.
+//! lists a network only after the driver has created it. A network without the name option therefore
+//! starts as [`Sharing::Undecided`], and its definition decides later.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ use ipnet::IpNet;
 use weave_common::subnet::overlap;
 use weave_common::types::{NetworkId, SegmentId};
 use weave_docker::address_pools::{self, BUILTIN_IPAM_DRIVER};
-use weave_docker::engine::{Engine, Network};
+use weave_docker::engine::{Engine, EngineError, Network};
 use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
 use weave_ipam::{Ipam, SubnetOrigin};
 use weave_network::{NetworkError, NetworkSpec, Networks, Sharing, VNI_OPTION};
 use weave_policy::Enforcer;
 
+use super::default_network::is_automatic;
 use super::error::CallError;
 use super::{first_use, network_spec, wire};
 
@@ -85,7 +86,7 @@ impl SharingResolver<'_> {
             choosable.clear();
         }
 
-        if choosable.is_empty() {
+        if spec.pools.is_empty() {
             return Ok(Sharing::BySubnets);
         }
         Ok(Sharing::Undecided {
@@ -124,7 +125,16 @@ impl SharingResolver<'_> {
             source,
         };
         let engine = self.engine();
-        let network = engine.network(id.as_str()).await.map_err(failed)?;
+        let network = match engine.network(id.as_str()).await {
+            Ok(network) => network,
+            // Another program than Docker is calling the driver, so the network has no name.
+            Err(EngineError::Unreachable { .. } | EngineError::Refused { status: 404, .. })
+                if choosable.as_ref().is_some_and(Vec::is_empty) =>
+            {
+                return Ok(self.networks.decide(id, Sharing::BySubnets).await?);
+            }
+            Err(error) => return Err(failed(error)),
+        };
 
         // Prefer the address pools as they were when the network was created, if they are known.
         let mut candidates = possibly_chosen(&network);
@@ -134,7 +144,7 @@ impl SharingResolver<'_> {
             let info = engine.info().await.map_err(failed)?;
             candidates.retain(|subnet| address_pools::could_choose(&info, subnet));
         }
-        let sharing = of_definition(&network, id, !candidates.is_empty());
+        let sharing = self.of_definition(&network, id, !candidates.is_empty());
 
         // Equal names suggest that the user expects one network, which this would silently split.
         if matches!(sharing, Sharing::HostOnly(_))
@@ -176,11 +186,16 @@ impl SharingResolver<'_> {
     /// that `weave attach` and `weave status` need not wait for its first container.
     pub async fn decide_if_shared(self, network: &Network) -> Result<(), NetworkError> {
         let id = network_spec::network_id(&network.id)?;
-        if !self.is_undecided(&id) {
+        let sharing = self.networks.spec(&id).map(|spec| spec.options.sharing);
+        let Some(Sharing::Undecided { choosable, .. }) = sharing else {
             return Ok(());
-        }
+        };
 
-        match of_definition(network, &id, !possibly_chosen(network).is_empty()) {
+        let mut candidates = possibly_chosen(network);
+        if let Some(choosable) = choosable {
+            candidates.retain(|subnet| choosable.contains(&subnet.trunc()));
+        }
+        match self.of_definition(network, &id, !candidates.is_empty()) {
             Sharing::HostOnly(_) => Ok(()),
             shared => self.networks.decide(&id, shared).await,
         }
@@ -200,7 +215,7 @@ impl SharingResolver<'_> {
             } else {
                 self.could_choose_any(&subnets) && !self.is_shared_elsewhere(network)
             };
-            spec.options.sharing = of_definition(network, &spec.id, could_be_chosen);
+            spec.options.sharing = self.of_definition(network, &spec.id, could_be_chosen);
         }
 
         tracing::warn!(network = %spec.id, "restoring an unknown network from Docker's definition");
@@ -259,18 +274,69 @@ impl SharingResolver<'_> {
         subnets
     }
 
-    fn is_undecided(self, id: &NetworkId) -> bool {
-        let spec = self.networks.spec(id);
-        spec.is_some_and(|spec| matches!(spec.options.sharing, Sharing::Undecided { .. }))
+    /// Returns the sharing that follows from Docker's definition of a network.
+    fn of_definition(self, network: &Network, id: &NetworkId, could_be_chosen: bool) -> Sharing {
+        // Docker's own IPAM driver ignores the option.
+        if network.ipam.driver != BUILTIN_IPAM_DRIVER
+            && let Some(name) = network.ipam.options.get(NAME_OPTION)
+            && !name.is_empty()
+            && name != DEFAULT_NETWORK
+        {
+            return Sharing::ByName(name.clone());
+        }
+
+        if could_be_chosen {
+            Sharing::HostOnly(id.clone())
+        } else if self.belongs_to_bare_subnets(network) {
+            Sharing::BySubnets
+        } else {
+            Sharing::Segment(SegmentId::of_network(&network.name, network.subnets()))
+        }
+    }
+
+    /// Returns whether a network belongs on the segment that its subnets select without a name.
+    ///
+    /// That is the segment of `WEAVE_CIDR` and `weave attach`, and of the networks that were created
+    /// before names counted.
+    fn belongs_to_bare_subnets(self, network: &Network) -> bool {
+        if is_automatic(network) || network.subnets().next().is_none() {
+            return true;
+        }
+
+        let bare = SegmentId::of_subnets(network.subnets());
+        let named = SegmentId::of_network(&network.name, network.subnets());
+        let directory = self.networks.directory();
+        let remote = directory.filter(|other| other.segment == bare);
+        if remote.iter().any(|(name, _)| *name == network.name) {
+            return true;
+        }
+        if !remote.is_empty()
+            || directory
+                .find(&network.name, |one| one.segment == named)
+                .is_some()
+        {
+            return false;
+        }
+
+        // Addresses that were attached before any network had the subnet are meant for this one.
+        let mut local = self.networks.specs();
+        local.retain(|spec| spec.segment() == bare);
+        if local.is_empty() {
+            return self.networks.status().remote_segments.contains(&bare);
+        }
+        local.iter().all(|spec| spec.options.for_attachments)
     }
 
     /// Returns whether another host shares a network of this name by the same subnets, which shows
     /// that the user specified them.
     fn is_shared_elsewhere(self, network: &Network) -> bool {
-        let segment = SegmentId::of_subnets(network.subnets());
+        let segments = [
+            SegmentId::of_subnets(network.subnets()),
+            SegmentId::of_network(&network.name, network.subnets()),
+        ];
         let directory = self.networks.directory();
         directory
-            .find(&network.name, |other| other.segment == segment)
+            .find(&network.name, |other| segments.contains(&other.segment))
             .is_some()
     }
 
@@ -317,24 +383,6 @@ fn uses_builtin_ipam(request: &wire::NetworkRequest) -> bool {
 
 fn has_explicit_segment(spec: &NetworkSpec) -> bool {
     spec.options.vni.is_some() || spec.options.segment.is_some()
-}
-
-/// Returns the sharing that follows from Docker's definition of a network.
-fn of_definition(network: &Network, id: &NetworkId, could_be_chosen: bool) -> Sharing {
-    // Docker's own IPAM driver ignores the option.
-    if network.ipam.driver != BUILTIN_IPAM_DRIVER
-        && let Some(name) = network.ipam.options.get(NAME_OPTION)
-        && !name.is_empty()
-        && name != DEFAULT_NETWORK
-    {
-        return Sharing::ByName(name.clone());
-    }
-
-    if could_be_chosen {
-        Sharing::HostOnly(id.clone())
-    } else {
-        Sharing::BySubnets
-    }
 }
 
 /// Returns the subnets that nothing in a network's definition shows to be the user's.

@@ -14,7 +14,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use weave_common::lookup::{self, Ambiguous, Match};
 use weave_common::types::{PeerId, Secret};
-use weave_config::check_new_password;
 use weave_mesh::password::PasswordKeys;
 use weave_mesh::{Candidate, MeshStatus, PeerStatus, Removal};
 
@@ -23,6 +22,7 @@ use crate::cli::error::CommandError;
 use crate::cli::outcome::{self, CommandOutcome};
 use crate::cli::terminal;
 use crate::control::{Command, PasswordCommand};
+use crate::password::check_new;
 use crate::status::render::{self, Section};
 
 /// How long to wait for the reachable members to store the new password.
@@ -35,8 +35,7 @@ const MAX_INPUT: u64 = 64 * 1024;
 
 const WHAT_NEXT: &str = "\
 Replace the previous password wherever hosts are provisioned: a host that is built with it cannot
-join this mesh, but could join removed hosts. `weave password` prints the new one. Then launch
-each host with it, which restarts nothing.
+join this mesh, but could join removed hosts. `weave password` prints the new one.
 ";
 
 #[derive(Debug, Args)]
@@ -259,7 +258,7 @@ impl Change {
         if is_same_password(&password, &current_password(client).await?)? {
             return Ok(NewPassword::Current);
         }
-        check_new_password(&text).map_err(|reason| {
+        check_new(&text).map_err(|reason| {
             CommandError::Usage(format!(
                 "cannot use the new password: {reason}; choose another, or omit it to get a \
                  random one"
@@ -417,7 +416,7 @@ async fn mesh_status(client: &Client) -> Result<MeshStatus, CommandError> {
 }
 
 /// Returns whether two passwords admit each other. Either may be a key.
-pub(in crate::cli) fn is_same_password(one: &Secret, other: &Secret) -> Result<bool, CommandError> {
+fn is_same_password(one: &Secret, other: &Secret) -> Result<bool, CommandError> {
     let derive = |password| {
         PasswordKeys::derive(password).map_err(|error| {
             CommandError::Failed(format!("cannot derive a key from the password: {error}"))

@@ -33,14 +33,13 @@ pub(super) fn add_settings(outcome: &mut CommandOutcome, before: &Settings, afte
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use weave_common::paths::Paths;
 
     use super::*;
 
     fn changes(before: &str, after: &str) -> Value {
         let [before, after] = [before, after].map(|line| {
             let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            Settings::load([], &arguments, &Paths::of_host()).0
+            Settings::load([], &arguments).0
         });
         let mut outcome = CommandOutcome::unchanged();
         add_settings(&mut outcome, &before, &after);

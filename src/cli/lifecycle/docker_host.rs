@@ -85,7 +85,7 @@ impl DockerHost {
         paths: &Paths,
         client: &Client,
     ) -> Result<Self, CommandError> {
-        let (settings, _) = Settings::load(std::env::vars_os(), &[], paths);
+        let (settings, _) = Settings::load(std::env::vars_os(), &[]);
         Self::connect(settings.docker_socket, paths, client).await
     }
 
@@ -189,7 +189,7 @@ async fn belongs_to_proxy(socket: &DockerSocket, saved: &Settings, paths: &Paths
 /// Returns the settings of the last launch.
 fn saved_settings(paths: &Paths) -> Result<Settings, StoreError> {
     let saved = SavedSettings::load(&Store::at(paths.state()))?;
-    let (settings, _) = saved.merge(None).load(paths);
+    let (settings, _) = saved.merge(None).load();
     Ok(settings)
 }
 

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -22,8 +22,7 @@ use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
 use weave_common::text::printable;
 use weave_config::{
-    LAUNCH_DEFAULTS, PasswordState, ProxyAddress, RawSettings, STORED_PASSWORD, SettingArgs,
-    Settings, Source, TlsSource,
+    LAUNCH_DEFAULTS, ProxyAddress, RawSettings, SettingArgs, Settings, Source, TlsSource,
 };
 use weave_docker::engine::{Engine, Plugin, daemon_tls};
 use weave_ipam::storage::Storage;
@@ -34,7 +33,7 @@ use super::docker_host::DockerHost;
 use super::harms::{Harm, Kind, Upgrade, disk, hosts, next_start};
 use super::install::{self, NAME};
 use super::joining::{Expectation, NotJoined};
-use super::password::{PasswordFile, PasswordMatch, check_not_empty, shut_out};
+use super::password::{PasswordMatch, PasswordPlan, PasswordRequest, check_not_empty};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
 use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
@@ -47,6 +46,7 @@ use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, terminal};
 use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets, toggles};
 use crate::daemon::failed_start;
+use crate::password::{self, Sources};
 use crate::status::Report;
 
 const RESTARTED: &str = "restarted the plugin";
@@ -106,7 +106,7 @@ impl Launch {
         }
 
         let requested = RawSettings::new(unicode_environment(), &self.settings.arguments());
-        let (given, _) = requested.load(paths);
+        let (given, _) = requested.load();
         warn_ignored(&requested);
         if let Some(name) = self.unset.iter().find(|name| requested.contains(name)) {
             return Err(CommandError::Usage(format!(
@@ -141,13 +141,14 @@ impl Launch {
             before: Before::read(plugin.as_ref(), client).await,
             plugin,
             wait: self.wait,
+            unsets_password: self.unset.contains(&"WEAVE_PASSWORD"),
         };
 
         let previous = launcher.previous_settings(&requested, &given, &self.unset, &docker.socket);
         // Naming peers replaces those that `weave connect` added.
         let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
         let mut plan = launcher.plan(&requested, &previous, reset_targets).await?;
-        let (planned, _) = plan.wanted.load(paths);
+        let (planned, _) = plan.wanted.load();
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
         plan.harms = launcher.find_harms(&plan, switches).await?;
 
@@ -162,7 +163,7 @@ impl Launch {
         } else if is_refused {
             let mut outcome = CommandOutcome::unchanged();
             outcome.restart = Some(false);
-            outcome.password_differs = Some(plan.password_match != PasswordMatch::Same);
+            outcome.password_differs = Some(plan.password.relation != PasswordMatch::Same);
             outcome
         } else {
             launcher.launch(&plan, switches).await?
@@ -264,10 +265,9 @@ struct Plan {
     is_upgrade: bool,
     /// The settings to give to the plugin.
     wanted: RawSettings,
-    /// Their values, with a password that may not be in its file yet.
+    /// Their values.
     settings: Settings,
-    password: Option<PasswordFile>,
-    password_match: PasswordMatch,
+    password: PasswordPlan,
     /// Whether to forget the changes made by `weave connect` and `weave forget`.
     reset_targets: bool,
     method: Method,
@@ -308,6 +308,7 @@ struct Launcher<'a> {
     before: Before,
     /// How long the host may take to join the mesh, if it must.
     wait: Option<Duration>,
+    unsets_password: bool,
 }
 
 impl<'a> Launcher<'a> {
@@ -328,24 +329,12 @@ impl<'a> Launcher<'a> {
             eprintln!("weave: warning: {LOST}; {LOST_REMEDY}");
         }
 
-        if !self.saved.is_applied_to(self.plugin.as_ref()) {
-            if !self.saved.is_empty() {
-                eprintln!("weave: restoring the settings of the previous launch");
-            }
-
-            // A password that is still on disk must not be dropped just because the plugin that
-            // referred to it is gone.
-            let (merged, _) = requested.clone().or(previous.clone()).load(self.paths);
-            if merged.password_state == PasswordState::NotSet
-                && self.paths.resolve(Path::new(STORED_PASSWORD)).exists()
-            {
-                eprintln!("weave: using the password stored in {STORED_PASSWORD}");
-                previous = previous.with_password_file(STORED_PASSWORD);
-            }
+        if !self.saved.is_applied_to(self.plugin.as_ref()) && !self.saved.is_empty() {
+            eprintln!("weave: restoring the settings of the previous launch");
         }
 
         // The daemon must use the socket that this command found, unless it has one that works.
-        let (settings, _) = previous.load(self.paths);
+        let (settings, _) = previous.load();
         let needs_socket = match settings.docker_socket {
             Some(socket) => UnixStream::connect(self.paths.resolve(socket.path())).is_err(),
             None => *docker != DockerSocket::default(),
@@ -366,7 +355,7 @@ impl<'a> Launcher<'a> {
         reset_targets: bool,
     ) -> Result<Plan, CommandError> {
         let paths = self.paths;
-        let settings = preflight::check_settings(requested, previous, paths)?;
+        let settings = preflight::check_settings(requested, previous)?;
         preflight::check_shared_files(paths)?;
 
         let program = fs::read("/proc/self/exe")?;
@@ -385,25 +374,18 @@ impl<'a> Launcher<'a> {
 
         // The running daemon releases its ports when it restarts, so they do not count as taken.
         let current = running.map(|plugin| RawSettings::new(self.saved.effective(plugin), &[]));
-        let current_settings = current.map(|current| current.load(paths).0);
+        let current_settings = current.map(|current| current.load().0);
         let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
         preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
 
-        // The plugin's settings only name the password's file, because anyone who can inspect the
-        // plugin sees them.
+        // The password goes into the state, because anyone who can inspect the plugin sees its settings.
+        let password = self.plan_password(requested, previous, &settings).await?;
         let merged = requested.clone().or(previous.clone());
-        let password = PasswordFile::new(&settings, paths);
-        let mut wanted = merged.with_defaults(&LAUNCH_DEFAULTS);
-        if let Some(password) = &password {
-            wanted = wanted.with_password_file(&password.name);
-        }
-
-        let password_match = self.match_password(&settings, previous).await?;
-        if let Some(password) = &password
-            && (password_match == PasswordMatch::Different
-                || (self.before.version.is_none() && previous.load(paths).0.password.is_none()))
-        {
-            password.check_new(&settings, paths).await?;
+        let mut wanted = merged
+            .with_defaults(&LAUNCH_DEFAULTS)
+            .without(&["WEAVE_PASSWORD"]);
+        if password.drops_file {
+            wanted = wanted.without(&["WEAVE_PASSWORD_FILE"]);
         }
 
         let mut restart_causes = BTreeSet::new();
@@ -411,7 +393,7 @@ impl<'a> Launcher<'a> {
             restart_causes = self.settings_needing_restart(plugin, &wanted);
         }
         let method = if restart_causes.is_empty() {
-            self.choose_method(is_same_program, password_match)
+            self.choose_method(is_same_program, password.relation)
         } else {
             Method::RestartPlugin
         };
@@ -423,7 +405,6 @@ impl<'a> Launcher<'a> {
             wanted,
             settings,
             password,
-            password_match,
             reset_targets,
             method,
             restart_causes: Vec::from_iter(restart_causes),
@@ -439,6 +420,7 @@ impl<'a> Launcher<'a> {
             paths: self.paths,
             store: &self.store,
             plugin: self.plugin.as_ref(),
+            trusts_a_subnet: !plan.settings.trusted_subnets.is_empty(),
         };
 
         // If the installed executable is unreadable, only its daemon can tell what it is.
@@ -455,15 +437,10 @@ impl<'a> Launcher<'a> {
         if self.before.has_joined {
             let settings = &plan.settings;
             harms.extend(hosts::port(settings.port.control(), &self.before.ports));
-            if let Some(password) = &plan.password
-                && plan.password_match == PasswordMatch::Different
-            {
-                harms.extend(
-                    password
-                        .check_shared(settings, &self.before, self.paths)
-                        .await,
-                );
-            }
+            let shared = plan
+                .password
+                .check_shared(settings, &self.before, self.paths);
+            harms.extend(shared.await);
         }
 
         let is_recorded = |plugin| self.saved == SavedSettings::applied(&plan.wanted, plugin);
@@ -502,23 +479,27 @@ impl<'a> Launcher<'a> {
         Ok(needs)
     }
 
-    /// Compares the password in `settings` with the daemon's, or else with the `previous` one.
-    async fn match_password(
+    async fn plan_password(
         &self,
-        settings: &Settings,
+        requested: &RawSettings,
         previous: &RawSettings,
-    ) -> Result<PasswordMatch, CommandError> {
-        let is_running = self.before.version.is_some();
-        let in_use = self.before.password.clone();
-        let current = in_use.or_else(|| previous.load(self.paths).0.password);
-
-        match (&settings.password, &current) {
-            (Some(wanted), Some(current)) => {
-                PasswordMatch::find(wanted, current, self.client).await
-            }
-            (Some(_), None) if is_running => Ok(PasswordMatch::Different),
-            _ => Ok(PasswordMatch::Same),
-        }
+        merged: &Settings,
+    ) -> Result<PasswordPlan, CommandError> {
+        let request = PasswordRequest {
+            previous: Sources {
+                settings: &previous.load().0,
+                plugin: self.plugin.as_ref().map(|plugin| plugin.id.as_str()),
+                store: &self.store,
+                paths: self.paths,
+            },
+            given: &requested.load().0,
+            merged,
+            is_unset: self.unsets_password,
+            before: &self.before,
+            client: self.client,
+            engine: self.engine,
+        };
+        request.plan().await
     }
 
     /// Returns the least disruptive method for a launch that keeps the plugin's variables.
@@ -564,7 +545,7 @@ impl<'a> Launcher<'a> {
     fn describe(&self, plan: &Plan, switches: Switches) -> CommandOutcome {
         let mut outcome = CommandOutcome::unchanged();
         outcome.restart = Some(self.running().is_some() && plan.method != Method::Reload);
-        outcome.password_differs = Some(plan.password_match != PasswordMatch::Same);
+        outcome.password_differs = Some(plan.password.relation != PasswordMatch::Same);
 
         let Some(plugin) = &self.plugin else {
             outcome.add("installed and started the plugin");
@@ -579,12 +560,13 @@ impl<'a> Launcher<'a> {
             outcome.add(RESTARTED);
         }
 
-        let (before, _) = RawSettings::new(self.saved.effective(plugin), &[]).load(self.paths);
-        let (after, _) = plan.wanted.load(self.paths);
+        let (before, _) = RawSettings::new(self.saved.effective(plugin), &[]).load();
+        let (after, _) = plan.wanted.load();
         changes::add_settings(&mut outcome, &before, &after);
 
-        let is_stored = plan.password.as_ref().is_none_or(PasswordFile::is_written);
-        if !is_stored || plan.password_match == PasswordMatch::Different {
+        if plan.password.is_dropped() {
+            outcome.add("removed this host's password");
+        } else if plan.password.is_changed {
             outcome.add("set this host's password");
         }
         if plan.reset_targets && Targets::load(&self.store) != Targets::default() {
@@ -610,7 +592,7 @@ impl<'a> Launcher<'a> {
 
     /// Returns what the plan would change, and says how that would disturb the host.
     fn preview(&self, plan: &Plan, switches: Switches) -> io::Result<CommandOutcome> {
-        if plan.password_match == PasswordMatch::Replaced {
+        if plan.password.relation == PasswordMatch::Replaced {
             eprintln!(
                 "weave: warning: the mesh has replaced this password; `weave password` prints the \
                  current one"
@@ -742,7 +724,7 @@ impl<'a> Launcher<'a> {
     /// Records everything that [`Self::restart`] and [`Self::verify`] change.
     async fn snapshot(&self) -> Result<Snapshot<'a>, CommandError> {
         let mut files = vec![
-            self.paths.resolve(Path::new(STORED_PASSWORD)),
+            self.store.path(password::DOCUMENT.name()),
             self.store.path(saved_settings::DOCUMENT.name()),
         ];
         files.extend(OVERRIDE_DOCUMENTS.map(|name| self.store.path(name)));
@@ -753,9 +735,7 @@ impl<'a> Launcher<'a> {
     /// Writes the files from which the daemon loads its settings.
     fn store_settings(&self, plan: &Plan, record: &SavedSettings) -> Result<(), CommandError> {
         record.save(&self.store)?;
-        if let Some(password) = &plan.password {
-            password.write()?;
-        }
+        plan.password.save(&self.store)?;
         if plan.reset_targets {
             Targets::forget_all(&self.store)?;
         }
@@ -818,7 +798,7 @@ impl<'a> Launcher<'a> {
     /// the state of its peers.
     async fn verify(&self, plan: &Plan, switches: Switches) -> Result<Verified, CommandError> {
         let client = self.client;
-        let (settings, _) = plan.wanted.load(self.paths);
+        let (settings, _) = plan.wanted.load();
         let drivers = switch(client, Component::Plugin, switches.drivers).await?;
         let proxy = switch(client, Component::Proxy, switches.proxy).await?;
 
@@ -833,9 +813,15 @@ impl<'a> Launcher<'a> {
         }
         components.wait(client).await?;
 
-        let has_new_password = settings.password.is_some()
+        let in_use = password_in_use(client).await;
+        if plan.password.is_dropped() && in_use.is_some() {
+            let text = "a paired mesh that has changed to a password of your choice keeps it";
+            return Err(CommandError::Failed(text.to_owned()));
+        }
+
+        let has_new_password = plan.password.has_password()
             && self.before.version.is_some()
-            && password_in_use(client).await != self.before.password;
+            && in_use != self.before.password;
         let may_be_cut_off = plan.harms.iter().any(|harm| harm.code == Kind::HostCutOff);
         let expectation = match self.wait {
             _ if has_new_password && self.before.has_joined && !may_be_cut_off => {
@@ -868,9 +854,14 @@ impl<'a> Launcher<'a> {
         verify_settings(&settings, &report)?;
 
         let progress = peer_report::progress(&report, &lines);
-        let joined = expectation.check(progress, self.before.has_joined);
+        let mut joined = expectation.check(progress, self.before.has_joined);
+
+        // The nodes that still have the password reject this one, until they drop it too.
+        if plan.password.is_dropped() && self.wait.is_none() {
+            joined = Ok(());
+        }
         if joined == Err(NotJoined::ShutOut) {
-            return Err(shut_out(plan.password.as_ref()));
+            return Err(plan.password.shut_out());
         }
         if joined == Err(NotJoined::Replaced) {
             return Err(CommandError::Failed(NotJoined::Replaced.to_string()));
@@ -914,9 +905,7 @@ fn warn_ignored(requested: &RawSettings) {
         eprintln!("weave: ignoring DOCKER_HOST={docker_host}: launching on this host");
     }
 
-    let file = requested.variables().remove("WEAVE_PASSWORD_FILE");
-    let has_own_file = file.is_some_and(|file| !file.is_empty() && file != STORED_PASSWORD);
-    if requested.contains("WEAVE_PASSWORD") && has_own_file {
+    if requested.contains("WEAVE_PASSWORD") && requested.contains("WEAVE_PASSWORD_FILE") {
         eprintln!("weave: ignoring WEAVE_PASSWORD: the password file takes precedence");
     }
 }
@@ -957,13 +946,6 @@ fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandEr
                 setting.setting, setting.value
             )));
         }
-    }
-
-    // A password file that the daemon cannot read shows up only here.
-    if report.setting("WEAVE_PASSWORD") != Some(&expected.password_state.to_string()) {
-        let text = "the daemon did not apply the password setting; check that dockerd can read the \
-                    password file";
-        return Err(CommandError::Failed(text.to_owned()));
     }
     Ok(())
 }
@@ -1028,19 +1010,17 @@ mod tests {
     use super::*;
     use crate::status::report::examples;
 
-    fn load(line: &str, paths: &Paths) -> Settings {
+    fn load(line: &str) -> Settings {
         let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        Settings::load([], &arguments, paths).0
+        Settings::load([], &arguments).0
     }
 
     #[test]
     fn a_setting_that_the_daemon_does_not_use_is_an_error() {
         let report = examples::report();
-        let verify = |line| verify_settings(&load(line, &Paths::of_host()), &report);
+        let verify = |line| verify_settings(&load(line), &report);
         verify("--password=hunter2 node2").unwrap();
         let error = verify("--password=hunter2 --port=7000").unwrap_err();
         assert!(error.to_string().contains("WEAVE_PORT"), "{error}");
-        let error = verify("node2").unwrap_err();
-        assert!(error.to_string().contains("password"), "{error}");
     }
 }

@@ -1,17 +1,17 @@
-//! The password of a launch: where it is stored, and how it relates to the one that the host has.
+//! The password of a launch, and how it relates to the one that the host has.
 
 use std::collections::BTreeSet;
+use std::env;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use weave_common::paths::Paths;
 use weave_common::peer_address::Host;
-use weave_common::store;
-use weave_common::types::Secret;
-use weave_config::{InvalidSetting, RawSettings, STORED_PASSWORD, Settings, check_new_password};
-use weave_mesh::password::PasswordKeys;
+use weave_common::store::{Store, StoreError};
+use weave_config::{InvalidSetting, RawSettings, Settings};
+use weave_docker::engine::Engine;
+use weave_mesh::password::{PasswordKey, PasswordKeys};
 use weave_mesh::session::probe;
 use weave_resolver::Resolver;
 
@@ -19,9 +19,9 @@ use super::before::Before;
 use super::harms::{Harm, hosts};
 use super::joining::NotJoined;
 use crate::cli::client::Client;
-use crate::cli::commands::remove::is_same_password;
 use crate::cli::error::CommandError;
 use crate::control::{Command, PasswordCommand};
+use crate::password::{self, HostPassword, Offer, Refusal, Sources};
 
 /// The number of former or refused hosts that are asked whether they have a new password.
 const MAX_PROBED_OUTSIDERS: usize = 32;
@@ -33,109 +33,180 @@ pub(super) enum PasswordMatch {
     Same,
     /// The mesh has replaced this password, so the daemon ignores it.
     Replaced,
-    /// The host switches to this password, which takes a restart.
+    /// The host switches to this password, or drops its own, which takes a restart.
     Different,
 }
 
-impl PasswordMatch {
-    /// Compares `wanted` with the host's `current` password. Either may be a key.
-    pub(super) async fn find(
-        wanted: &Secret,
-        current: &Secret,
-        client: &Client,
-    ) -> Result<Self, CommandError> {
-        if is_same_password(wanted, current)? {
-            return Ok(Self::Same);
-        }
-
-        // The request fails if the daemon is stopped or older. The launch then restarts it anyway.
-        let command = Command::Password(PasswordCommand::Knows(wanted.clone()));
-        match client.command(&command).await {
-            Ok(response) if response == ["true"] => Ok(Self::Replaced),
-            _ => Ok(Self::Different),
-        }
-    }
+/// What a launch asks of the password.
+pub(super) struct PasswordRequest<'a> {
+    /// The sources that the host has had so far.
+    pub(super) previous: Sources<'a>,
+    /// The settings that this launch was given.
+    pub(super) given: &'a Settings,
+    /// Those together with the previous ones.
+    pub(super) merged: &'a Settings,
+    /// Whether the launch has `--unset password`.
+    pub(super) is_unset: bool,
+    pub(super) before: &'a Before,
+    pub(super) client: &'a Client,
+    pub(super) engine: &'a Engine,
 }
 
-/// The file from which the daemon reads the password.
-pub(super) struct PasswordFile {
-    /// Value for `WEAVE_PASSWORD_FILE`.
-    pub(super) name: String,
-    path: PathBuf,
-    /// Contents that launch must store; `None` if the password was read from this file.
-    contents: Option<Secret>,
+/// The password with which a launch leaves the host.
+pub(super) struct PasswordPlan {
+    state: HostPassword,
+    pub(super) relation: PasswordMatch,
+    /// Whether the host gets another password, or gives up its own.
+    pub(super) is_changed: bool,
+    /// Whether the previous password file is unusable, and this launch replaces it.
+    pub(super) drops_file: bool,
+    /// The file that has brought the password by itself, because someone has edited it.
+    edited: Option<PathBuf>,
 }
 
-impl PasswordFile {
-    /// Returns `None` if no password is set.
-    pub(super) fn new(settings: &Settings, paths: &Paths) -> Option<Self> {
-        let password = settings.password.as_ref()?;
+impl PasswordRequest<'_> {
+    /// Reads all sources as the daemon would, and then takes the one that the launch was given.
+    pub(super) async fn plan(&self) -> Result<PasswordPlan, CommandError> {
+        let stored = password::DOCUMENT.load_if_present(self.previous.store)?;
+        let import = self.previous.import();
+        let mut state = import.state.clone();
+        let had = stored.as_ref().unwrap_or(&import.state).current();
 
-        let (name, contents) = match &settings.password_file {
-            Some(file) => (file.as_path(), None),
-            None => {
-                let line = format!("{}\n", password.reveal());
-                (Path::new(STORED_PASSWORD), Some(Secret::new(line)))
+        let given = self.read_given(&state).await?;
+        if let Some(outage) = import.outage().filter(|_| given.is_none()) {
+            return Err(CommandError::Failed(format!(
+                "nothing was changed: {outage}"
+            )));
+        }
+        if self.is_unset {
+            self.check_can_unset(given.as_ref()).await?;
+            state.clear();
+        }
+
+        let wanted = given.as_ref().map(|offer| &offer.keys).or(state.current());
+        let relation = self.compare(wanted, had).await;
+        if let Some(offer) = &given {
+            if offer.file.is_some() {
+                state.mark_as_read(offer);
             }
-        };
+            if relation != PasswordMatch::Replaced {
+                state.set(offer.keys.clone());
+            }
+        }
 
-        Some(Self {
-            name: name.display().to_string(),
-            path: paths.resolve(name),
-            contents,
+        let is_file_refused = matches!(
+            import.refusal,
+            Some(Refusal::File { .. } | Refusal::Unfit { file: Some(_), .. })
+        );
+        Ok(PasswordPlan {
+            is_changed: state.current() != had || relation == PasswordMatch::Different,
+            relation: match relation {
+                PasswordMatch::Replaced if given.is_none() => PasswordMatch::Same,
+                relation => relation,
+            },
+            drops_file: is_file_refused && self.given.password_file.is_none(),
+            edited: (self.previous.settings.password_file.clone())
+                .filter(|_| import.state.current() != had),
+            state,
         })
     }
 
-    /// Returns whether the file has the password already.
-    pub(super) fn is_written(&self) -> bool {
-        let Some(contents) = &self.contents else {
-            return true;
+    /// Returns the password that the launch was given. Any is fit that a listed host has.
+    async fn read_given(&self, state: &HostPassword) -> Result<Option<Offer>, CommandError> {
+        let sources = Sources {
+            settings: self.given,
+            ..self.previous
         };
-        let Ok(stored) = fs::read_to_string(&self.path) else {
-            return false;
+        let offer = sources.read().pop().transpose();
+        let Some(offer) = offer.map_err(|error| CommandError::Usage(error.to_string()))? else {
+            return Ok(None);
         };
 
-        // `weave password` prints a password's key, which stands for the password.
-        let line = |text: &str| Secret::new(text.lines().next().unwrap_or_default());
-        is_same_password(&line(&stored), &line(contents.reveal())).unwrap_or(false)
+        if let Err(reason) = state.check(&offer)
+            && !is_used_at(&offer.keys, self.listed_addresses().await).await
+        {
+            return Err(CommandError::Usage(format!(
+                "cannot use this password: {reason}; generate one with `openssl rand -hex 16`\n\
+                 if a mesh already uses it, name one of its running hosts, or launch with the \
+                 WEAVE_PASSWORD that `weave password` prints there"
+            )));
+        }
+        Ok(Some(offer))
     }
 
-    /// Checks a password that this host has not used before. Any is valid that a listed host has.
-    pub(super) async fn check_new(
-        &self,
-        settings: &Settings,
-        paths: &Paths,
-    ) -> Result<(), CommandError> {
-        let text = match &self.contents {
-            Some(contents) => contents.clone(),
-            None => Secret::new(fs::read_to_string(&self.path)?),
+    async fn check_can_unset(&self, given: Option<&Offer>) -> Result<(), CommandError> {
+        let reason = if given.is_some() {
+            "cannot both set and unset the password"
+        } else if self.engine.info().await?.swarm.node_id.is_empty() {
+            "outside a swarm, a mesh always has a password; to replace it, run `weave password \
+             --change`"
+        } else {
+            return Ok(());
         };
+        Err(CommandError::Usage(reason.to_owned()))
+    }
 
-        let Err(reason) = check_new_password(&text) else {
-            return Ok(());
+    /// Compares `wanted` with the daemon's password, or else with the one that the host `had`.
+    async fn compare(
+        &self,
+        wanted: Option<&PasswordKeys>,
+        had: Option<&PasswordKeys>,
+    ) -> PasswordMatch {
+        let in_use = self.before.password.as_ref();
+        let in_use = in_use.and_then(|token| PasswordKey::from_token(token.reveal()));
+        let current = in_use.map(PasswordKeys::from).or(had.cloned());
+
+        let (wanted, current) = match (wanted, current) {
+            (Some(wanted), Some(current)) => (wanted, current),
+            (Some(_), None) if self.before.version.is_some() => return PasswordMatch::Different,
+            (None, Some(_)) if self.is_unset => return PasswordMatch::Different,
+            _ => return PasswordMatch::Same,
         };
-        if let Some(Ok(keys)) = settings.password.as_ref().map(PasswordKeys::derive)
-            && is_used_at(&keys, listed_addresses(settings, paths).await).await
-        {
-            return Ok(());
+        if wanted.matches(&current) {
+            return PasswordMatch::Same;
         }
 
-        Err(CommandError::Usage(format!(
-            "cannot use this password: {reason}; generate one with `openssl rand -hex 16`\n\
-             if a mesh already uses it, name one of its running hosts, or launch with the \
-             WEAVE_PASSWORD that `weave password` prints there"
-        )))
+        // The request fails if the daemon is stopped. The launch then restarts it anyway.
+        for key in wanted.all() {
+            let command = Command::Password(PasswordCommand::Knows(key.token()));
+            let response = self.client.command(&command).await;
+            if response.is_ok_and(|response| response == ["true"]) {
+                return PasswordMatch::Replaced;
+            }
+        }
+        PasswordMatch::Different
     }
 
-    /// Returns the harm of giving this password to a connected host, unless another host has it.
+    async fn listed_addresses(&self) -> BTreeSet<SocketAddr> {
+        listed_addresses(self.merged, self.previous.paths).await
+    }
+}
+
+impl PasswordPlan {
+    pub(super) fn has_password(&self) -> bool {
+        self.state.current().is_some()
+    }
+
+    /// Returns whether the host gives up its password for a swarm's certificates.
+    pub(super) fn is_dropped(&self) -> bool {
+        self.is_changed && !self.has_password()
+    }
+
+    /// Returns the harm of this plan for a connected host, unless another host has the password.
     pub(super) async fn check_shared(
         &self,
         settings: &Settings,
         before: &Before,
         paths: &Paths,
     ) -> Option<Harm> {
+        if self.relation != PasswordMatch::Different {
+            return None;
+        }
+        let Some(keys) = self.state.current() else {
+            return before.password.is_some().then(hosts::no_password);
+        };
+
         // In a swarm without a password, a generated key leaves the certificates in force.
-        let keys = PasswordKeys::derive(settings.password.as_ref()?).ok()?;
         if before.password.is_none() && keys.normalised.is_generated() {
             return None;
         }
@@ -143,27 +214,29 @@ impl PasswordFile {
         let mut addresses = listed_addresses(settings, paths).await;
         addresses.retain(|address| !before.members.contains(address));
         addresses.extend(before.outsiders.iter().take(MAX_PROBED_OUTSIDERS));
-        if is_used_at(&keys, addresses).await {
+        if is_used_at(keys, addresses).await {
             return None;
         }
-        Some(hosts::password(
-            self.contents.is_none().then_some(&self.name),
-        ))
+        Some(hosts::password(self.edited.as_deref()))
     }
 
-    /// Stores the password so that only root can read it.
-    pub(super) fn write(&self) -> io::Result<()> {
-        let Some(contents) = self.contents.as_ref().filter(|_| !self.is_written()) else {
-            return Ok(());
-        };
+    pub(super) fn save(&self, store: &Store) -> Result<(), StoreError> {
+        password::DOCUMENT.save(store, &self.state)
+    }
 
-        match store::replace(&self.path, contents.reveal().as_bytes()) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(io::Error::other(format!(
-                "cannot write {}: {error}",
-                self.name
-            ))),
+    /// Returns the error for a password that has disconnected a member.
+    pub(super) fn shut_out(&self) -> CommandError {
+        let mut text = NotJoined::ShutOut.to_string();
+
+        // An undo cannot restore the user's own file.
+        if let Some(file) = &self.edited {
+            text += &format!(
+                "\nthis host stays shut out until you put the previous password back into {} and \
+                 run `weave launch`",
+                file.display()
+            );
         }
+        CommandError::Failed(text)
     }
 }
 
@@ -205,47 +278,5 @@ pub(super) fn check_not_empty(requested: &RawSettings) -> Result<(), InvalidSett
             Err(InvalidSetting::new(name, None, reason))
         }
         None => Ok(()),
-    }
-}
-
-/// Returns the error for a `password` that has disconnected a member.
-pub(super) fn shut_out(password: Option<&PasswordFile>) -> CommandError {
-    let mut text = NotJoined::ShutOut.to_string();
-
-    // Launch can restore only the password that it stores itself.
-    if let Some(file) = password.filter(|file| file.contents.is_none()) {
-        text += &format!(
-            "\nif you have edited {}, this host stays shut out until you put the previous password \
-             back and run `weave launch`",
-            file.name
-        );
-    }
-    CommandError::Failed(text)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
-    use super::*;
-
-    #[test]
-    fn the_password_is_stored_in_a_file_that_only_root_can_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = Paths::below(dir.path());
-        fs::create_dir_all(paths.state()).unwrap();
-        let load = |flag: &str| Settings::load([], &[flag.to_owned()], &paths).0;
-        let file = |flag| PasswordFile::new(&load(flag), &paths);
-        assert!(file("h1").is_none());
-
-        let first = file("--password=hunter2").unwrap();
-        assert!(!first.is_written());
-        first.write().unwrap();
-        assert!(first.is_written());
-        let mode = fs::metadata(&first.path).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
-        let stored = load(&format!("--password-file={}", first.name));
-        assert_eq!(stored.password.unwrap().reveal(), "hunter2");
-        assert!(!file("--password=hunter3").unwrap().is_written());
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use weave_common::paths::Paths;
-use weave_config::{InvalidSetting, PasswordState, ProxyAddress, RawSettings, Rejected, Settings};
+use weave_config::{InvalidSetting, ProxyAddress, RawSettings, Rejected, Settings};
 
 use super::docker_host::is_proxy_address;
 use crate::cli::advice;
@@ -18,12 +18,11 @@ use crate::cli::error::CommandError;
 pub(super) fn check_settings(
     requested: &RawSettings,
     previous: &RawSettings,
-    paths: &Paths,
 ) -> Result<Settings, CommandError> {
-    let (merged, rejected) = requested.clone().or(previous.clone()).load(paths);
+    let (merged, rejected) = requested.clone().or(previous.clone()).load();
 
     // One setting can invalidate another: a new range may exclude the default subnet, for example.
-    let (_, already_rejected) = previous.load(paths);
+    let (_, already_rejected) = previous.load();
     for Rejected {
         setting,
         value,
@@ -37,11 +36,7 @@ pub(super) fn check_settings(
         }
     }
 
-    if merged.password_state == PasswordState::Lost {
-        return Err(password_unavailable(&rejected));
-    }
-
-    let (given, _) = requested.load(paths);
+    let (given, _) = requested.load();
     check_local_addresses(&given)?;
 
     let docker = merged.docker_socket.clone().unwrap_or_default();
@@ -52,22 +47,6 @@ pub(super) fn check_settings(
     }
 
     Ok(merged)
-}
-
-fn password_unavailable(rejected: &[Rejected]) -> CommandError {
-    // The rejection that concerns the password is always listed first.
-    let cause = match rejected.first() {
-        Some(first) => {
-            let value = first.value.as_deref().unwrap_or_default();
-            format!(": {} {value}: {}", first.setting, first.reason)
-        }
-        None => String::new(),
-    };
-
-    CommandError::Failed(format!(
-        "nothing was changed, because the configured password is unavailable{cause}\n\
-         set WEAVE_PASSWORD, or run: weave launch --password-file FILE"
-    ))
 }
 
 /// Checks that this command sees the files of the Engine that it talks to.
@@ -194,8 +173,7 @@ mod tests {
             let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
             RawSettings::new([], &arguments)
         });
-        let root = tempfile::tempdir().unwrap();
-        check_settings(&requested, &previous, &Paths::below(root.path()))
+        check_settings(&requested, &previous)
     }
 
     #[test]
@@ -203,7 +181,6 @@ mod tests {
         let range = "--ipalloc-range=10.50.0.0/16";
         check(range, "--ipalloc-default-subnet=10.50.1.0/24").unwrap();
         check("--mtu=1 --xyzzy=1", "--port=7000").unwrap();
-        check("--password-file=/gone", "--password=hunter2").unwrap();
         check(
             "--docker-socket=/run/d.sock",
             "-H=unix:///var/run/docker.sock",
@@ -216,8 +193,6 @@ mod tests {
                 "part of the range",
                 2,
             ),
-            ("", "--password-file=/gone", "'/gone'", 2),
-            ("--password-file=/gone", "--mtu=1400", "/gone", 1),
             ("", "-H=unix:///var/run/docker.sock", "--docker-socket", 2),
         ] {
             let error = check(previous, requested).unwrap_err();

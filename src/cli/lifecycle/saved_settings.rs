@@ -12,17 +12,15 @@
 //! outdated, so the settings that [grant trust](TRUST) do not use it.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_common::paths::Paths;
 use weave_common::store::{Document, Report, Store, StoreError};
-use weave_config::{RELOADABLE, RawSettings, STORED_PASSWORD};
+use weave_config::{RELOADABLE, RawSettings};
 use weave_docker::engine::Plugin;
 
 use super::bundle::{self, Variables};
 
-/// The record of the last launch. Continuing without it could drop the password.
+/// The record of the last launch. Continuing without it could drop a restriction.
 pub(super) const DOCUMENT: Document<SavedSettings, Report> = Document::new("launch").holding(
     "the settings of the last launch",
     "repeat `weave launch` with all its flags",
@@ -49,7 +47,7 @@ pub(in crate::cli) const LOST_REMEDY: &str = "repeat `weave launch` with all its
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(in crate::cli) struct SavedSettings {
-    /// The settings that the launch wanted. Passwords are referenced by file.
+    /// The settings that the launch wanted. They include no password.
     variables: Variables,
     /// ID of the plugin when the record was written.
     plugin: Option<String>,
@@ -110,20 +108,6 @@ impl SavedSettings {
     /// Returns whether the last launch finished configuring this plugin.
     pub(super) fn is_applied_to(&self, plugin: Option<&Plugin>) -> bool {
         self.replacing.is_none() && plugin.is_some_and(|plugin| self.describes(plugin))
-    }
-
-    /// Returns the password file of the last launch, if `plugin` has been installed since then and
-    /// so has lost the setting. Without a record, that is the file in which launch stores passwords.
-    pub(in crate::cli) fn lost_password_file(&self, plugin: &str, paths: &Paths) -> Option<&str> {
-        if self.plugin.as_deref() == Some(plugin) {
-            return None;
-        }
-
-        match self.variables.get("WEAVE_PASSWORD_FILE") {
-            Some(file) if !file.is_empty() => Some(file),
-            _ if paths.resolve(Path::new(STORED_PASSWORD)).exists() => Some(STORED_PASSWORD),
-            _ => None,
-        }
     }
 
     /// Returns the effective value of a variable that Docker holds as `value`.
@@ -264,7 +248,7 @@ mod tests {
         assert_eq!(saved.merge(Some(&plugin("b", ""))), settings(line));
         assert_eq!(
             saved.merge(Some(&plugin("b", "--password=new h2"))),
-            settings("--port=7000 --password=new --status-addr= h2")
+            settings("--port=7000 --password=new --password-file=/pw --status-addr= h2")
         );
     }
 

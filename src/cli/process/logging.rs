@@ -106,7 +106,6 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
-    use weave_common::paths::Paths;
     use weave_config::Settings;
     use weave_plugin::spans;
 
@@ -120,8 +119,7 @@ mod tests {
     fn warnings_have_spans_and_a_panicking_thread_aborts() {
         if std::env::var_os(CHILD_VARIABLE).is_some() {
             let args = ["--log-level=warn".to_owned()];
-            let (settings, _) =
-                Settings::load(std::iter::empty(), &args, &Paths::below("/nonexistent"));
+            let (settings, _) = Settings::load(std::iter::empty(), &args);
             panic_hook::install();
             start(&settings.log_level, true);
             let _span = spans::endpoint("n1", "e1").entered();

@@ -81,7 +81,6 @@ impl Plugin {
 #[derive(Debug)]
 struct Sources {
     args: Vec<String>,
-    paths: Paths,
     store: Store,
     /// The ID of the managed plugin, if the daemon is one.
     plugin: Option<String>,
@@ -97,14 +96,7 @@ impl Sources {
             add_launch_defaults(&mut variables);
         }
 
-        let (mut settings, mut rejected) =
-            Settings::load(variables.clone(), &self.args, &self.paths);
-        if settings.password.is_none()
-            && let Some(file) = self.lost_password_file()
-        {
-            variables.push(("WEAVE_PASSWORD_FILE".into(), file.into()));
-            (settings, rejected) = Settings::load(variables, &self.args, &self.paths);
-        }
+        let (settings, mut rejected) = Settings::load(variables, &self.args);
 
         // Text that makes no sense here may be a misplaced secret, and any user can read the status.
         for setting in &mut rejected {
@@ -117,13 +109,6 @@ impl Sources {
             effective: None,
         }));
         LoadedSettings { settings, rejected }
-    }
-
-    /// Returns the password file that this host had before its plugin was reinstalled.
-    fn lost_password_file(&self) -> Option<String> {
-        let saved = SavedSettings::load(&self.store).unwrap_or_default();
-        let file = saved.lost_password_file(self.plugin.as_ref()?, &self.paths)?;
-        Some(file.to_owned())
     }
 
     /// Gives the variables that `weave launch` manages their current values. If its record is
@@ -183,7 +168,6 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     let store = Store::at(paths.state());
     let sources = Sources {
         args: args.to_vec(),
-        paths: paths.clone(),
         store: store.clone(),
         plugin: plugin.clone(),
     };

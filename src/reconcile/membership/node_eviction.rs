@@ -10,7 +10,7 @@ use weave_common::warnings::{Code, Warning, Warnings};
 use weave_dns::Dns;
 use weave_docker::mirror::Mirror;
 use weave_ipam::{Ipam, IpamError};
-use weave_mesh::{Candidate, Mesh, PeerStatus};
+use weave_mesh::{Candidate, Mesh, MeshStatus, PeerStatus};
 
 use super::swarm_nodes::{Former, SwarmNodes};
 
@@ -48,6 +48,7 @@ pub(super) async fn retire_nodes(
     warnings: Warnings,
 ) {
     let source = warnings.source("removed nodes");
+    let survivors = warnings.source("");
     let mut swarm = docker.swarm;
     let mut nodes = SwarmNodes::load(store);
     let mut removals = Removals::default();
@@ -61,7 +62,7 @@ pub(super) async fn retire_nodes(
         tokio::select! {
             changed = swarm.changed() => if changed.is_err() { return },
             () = sleep(CHECK_INTERVAL), if !nodes.removed().is_empty() => {}
-            () = sleep(IDENTIFY_INTERVAL), if is_identifying => {}
+            () = sleep(IDENTIFY_INTERVAL), if is_identifying || !nodes.survivors().is_empty() => {}
         }
 
         let down = match swarm.borrow_and_update().as_ref() {
@@ -75,14 +76,18 @@ pub(super) async fn retire_nodes(
             .as_ref()
             .is_some_and(|down| nodes.has_unidentified(down));
 
+        let is_current = down.is_some() && started.elapsed() >= RECONNECT_GRACE;
+        let has_former = !nodes.removed().is_empty() || !nodes.survivors().is_empty();
+        let status = (is_current && has_former).then(|| mesh.status());
+
         // Without a current list, a removed host may have rejoined unnoticed.
-        if down.is_none() || nodes.removed().is_empty() || started.elapsed() < RECONNECT_GRACE {
+        let Some(status) = status else {
             removals = Removals::default();
             source.clear();
+            survivors.clear();
             continue;
-        }
+        };
 
-        let status = mesh.status();
         // A mesh that does not check swarm certificates would admit the host again.
         let may_return = !status.swarm;
         let mut failure = None;
@@ -99,14 +104,50 @@ pub(super) async fn retire_nodes(
                     }
                     Err(error) => failure = Some(eviction_warning(node, &error)),
                 },
+                Action::Keep(peer, node) => nodes.add_survivor(peer, node),
                 Action::Forget(node) => {
-                    tracing::debug!(%node, "removed node is running or unknown; not evicting");
+                    tracing::debug!(%node, "removed node is unknown; not evicting");
                     nodes.forget_removed(node);
                 }
             }
         }
         source.replace(failure);
+
+        for peer in nodes.survivors() {
+            if !status.peers.iter().any(|known| known.id == peer) {
+                nodes.forget_removed(Former::Peer(peer));
+            }
+        }
+        survivors.replace(still_in_mesh(&nodes, &status));
     }
+}
+
+/// Warns about each removed node that a password still admits.
+fn still_in_mesh(nodes: &SwarmNodes, status: &MeshStatus) -> Vec<Warning> {
+    if status.swarm {
+        return Vec::new();
+    }
+
+    let survivors = nodes.survivors().into_iter().map(Former::Peer);
+    let names = status.nicknames();
+    let mut warnings = Vec::new();
+    for node in nodes.removed().into_iter().chain(survivors) {
+        let peers = peers_of(node, nodes, &status.peers);
+        for peer in peers.iter().filter(|peer| peer.reachable) {
+            let host = names.unique(peer.id);
+            let message = format!(
+                "host {host} was removed from the swarm, but is still in the mesh, because it has \
+                 the password"
+            );
+            let remedy = format!(
+                "to shut it out, run `weave remove {}`; to keep it outside the swarm, run `weave \
+                 reset` there and add it again",
+                names.argument(peer.id)
+            );
+            warnings.push(Warning::new(Code::NODE_REMOVED, message, remedy).about(host));
+        }
+    }
+    warnings
 }
 
 fn eviction_warning(node: Former, error: &IpamError) -> Warning {
@@ -119,6 +160,8 @@ fn eviction_warning(node: Former, error: &IpamError) -> Warning {
 enum Action {
     /// Take over the ranges of its peer.
     Evict(PeerId, Former),
+    /// Treat its peer as a host outside the swarm.
+    Keep(PeerId, Former),
     /// Stop tracking the removal.
     Forget(Former),
 }
@@ -149,11 +192,11 @@ impl Removals {
         for node in removed {
             let age = now - *self.removed_since.entry(node).or_insert(now);
 
-            let mut is_running = false;
+            let mut running = None;
             let mut is_lost = false;
             for peer in peers_of(node, nodes, peers) {
                 if peer.reachable {
-                    is_running = true;
+                    running = Some(peer.id);
                     continue;
                 }
 
@@ -169,8 +212,9 @@ impl Removals {
             }
 
             // Stop waiting for a host that has stayed in the mesh, or has no peer to evict.
-            let has_survived = may_return && is_running && age >= SURVIVAL_TIME;
-            if has_survived || (!is_lost && age >= UNKNOWN_NODE_TIMEOUT) {
+            if let Some(peer) = running.filter(|_| may_return && age >= SURVIVAL_TIME) {
+                actions.push(Action::Keep(peer, node));
+            } else if !is_lost && age >= UNKNOWN_NODE_TIMEOUT {
                 actions.push(Action::Forget(node));
             }
         }
@@ -245,12 +289,12 @@ mod tests {
 
     #[test]
     fn a_host_that_stays_in_the_mesh_is_not_evicted() {
-        assert_eq!(first_action(true, |_| true), (30, Action::Forget(NODE)));
+        assert_eq!(first_action(true, |_| true), (30, Action::Keep(PEER, NODE)));
 
         let restarts_twice = |second| !matches!(second, 0..10 | 25..35);
         assert_eq!(
             first_action(true, restarts_twice),
-            (35, Action::Forget(NODE))
+            (35, Action::Keep(PEER, NODE))
         );
     }
 

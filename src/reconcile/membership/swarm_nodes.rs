@@ -37,6 +37,10 @@ type Peers = BTreeMap<String, BTreeSet<PeerId>>;
 /// count as removed.
 const SUPERSEDED: &str = "superseded";
 
+/// The key in [`Peers`] for those that have stayed in the mesh after their node's removal. They do not
+/// count as removed, because they are hosts like any other outside the swarm.
+const SURVIVORS: &str = "survivors";
+
 /// What is known of a removed node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Former {
@@ -91,7 +95,7 @@ impl SwarmNodes {
     pub(super) fn removed(&self) -> BTreeSet<Former> {
         let mut removed = BTreeSet::from_iter(self.removed.iter().copied().map(Former::Address));
         for (id, peers) in &self.peers {
-            if !self.nodes.contains_key(id) {
+            if !self.nodes.contains_key(id) && id != SURVIVORS {
                 removed.extend(peers.iter().copied().map(Former::Peer));
             }
         }
@@ -172,6 +176,19 @@ impl SwarmNodes {
                 .or_default()
                 .extend(superseded);
         }
+        self.save();
+    }
+
+    /// Returns the peers that have stayed in the mesh after their node's removal.
+    pub(super) fn survivors(&self) -> BTreeSet<PeerId> {
+        self.peers.get(SURVIVORS).cloned().unwrap_or_default()
+    }
+
+    /// Notes that the peer of a removed node has stayed in the mesh.
+    pub(super) fn add_survivor(&mut self, peer: PeerId, former: Former) {
+        self.forget_removed(former);
+        let survivors = self.peers.entry(SURVIVORS.to_owned()).or_default();
+        survivors.insert(peer);
         self.save();
     }
 

@@ -1,5 +1,6 @@
 //! Publishes this host's networks by name, and warns if the containers on one of them cannot
 //! reach those on another host's network of the same name, or can reach those on one of another name.
+//! A network without a policy gets that of the other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,10 +14,11 @@ use weave_docker::mirror::Mirror;
 use weave_health::Health;
 use weave_ipam::Ipam;
 use weave_mesh::{Kind, Mesh, MeshEvent};
-use weave_network::{NetworkRecord, Networks};
+use weave_network::{AccessOptions, NetworkRecord, Networks};
 use weave_plugin::default_network::is_automatic;
-use weave_plugin::network_spec;
 use weave_plugin::sharing::SharingResolver;
+use weave_plugin::{network_spec, shared_policy};
+use weave_policy::ALLOW;
 
 /// Interval for looking at the services on networks that are separate from their namesakes.
 const SERVICES_INTERVAL: Duration = Duration::from_secs(4);
@@ -59,6 +61,7 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
     let mut local = LocalNetworks::new();
     let mut separate = Vec::new();
     let merged_source = deps.warnings.source("networks of the same subnet");
+    let policy_source = deps.warnings.source("");
     let split_source = deps.warnings.source("");
 
     while let Some(event) = updates.recv().await
@@ -103,6 +106,7 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
             let records = published.map(|(name, (_, record))| (name, record.encode()));
             deps.mesh.set_records(Kind::NETWORK, &records.collect());
         }
+        policy_source.replace(inherit_policies(&deps, &local).await);
         merged_source.replace(merged(&deps, &local));
         separate = separate_namesakes(&deps, &local);
         split_source.replace(warnings(&deps, &local, &separate));
@@ -148,14 +152,56 @@ async fn local_networks(deps: &Dependencies, listed: Vec<Network>) -> LocalNetwo
             host: deps.nickname.clone(),
             segment: spec.segment(),
             subnets,
+            access: network_spec::from_definition(&network)
+                .ok()
+                .map(|own| own.options.access),
         };
         local.insert(network.name.clone(), (network, record));
     }
     local
 }
 
-/// Warns about each network that only its subnets join to one of another name. The driver cannot
-/// refuse that if both were in use before their hosts were connected.
+/// Applies the other hosts' policy to each local network that was created without one, and warns
+/// about it, because Docker does not show that.
+async fn inherit_policies(deps: &Dependencies, local: &LocalNetworks) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for (name, (network, own)) in local {
+        let Ok(id) = network.id.parse::<NetworkId>() else {
+            continue;
+        };
+        let Some(AccessOptions { allow: None, .. }) = own.access else {
+            continue;
+        };
+        if own.segment.is_swarm() || own.segment.is_host_only() {
+            continue;
+        }
+
+        if let Some(access) = shared_policy::of_others(&deps.networks, &own.segment)
+            && let Err(error) = deps.networks.set_access(&id, access).await
+        {
+            tracing::warn!(%error, network = name, "failed to apply the other hosts' policy");
+        }
+
+        let rules = deps
+            .networks
+            .spec(&id)
+            .and_then(|spec| spec.options.access.allow);
+        if let Some(rules) = rules.filter(|rules| **rules != *shared_policy::OPEN) {
+            let message = format!(
+                "network {name} lacks the option {ALLOW} on host {}, which applies that of the other \
+                 hosts: `{rules}`",
+                deps.nickname
+            );
+            let remedy = "recreate it there with the same option; to remove the policy, recreate it \
+                          on all hosts with the value `*`";
+            warnings.push(Warning::new(Code::POLICY_DIFFERS, message, remedy).about(name));
+        }
+    }
+    warnings
+}
+
+/// Warns about each network that only its subnets join to one of another name. An earlier version
+/// has created both, or each has joined attached addresses before their hosts were connected.
 fn merged(deps: &Dependencies, local: &LocalNetworks) -> Vec<Warning> {
     let mut names = BTreeMap::new();
     let mut others = Vec::new();
@@ -279,6 +325,19 @@ fn describe(
         return Warning::new(Code::NETWORK_SPLIT, message, remedy);
     }
 
+    if differs_only_by_name(own, other) {
+        let is_newer = own.segment.is_of_network_with(own.subnets.iter().copied());
+        let message = format!(
+            "network {} is separate from the network of the same name on host {}, because one was \
+             created while its host did not know of the other, which an earlier version has created",
+            network.name, other.host
+        );
+        let host = if is_newer { &own.host } else { &other.host };
+        let remedy =
+            format!("remove it on host {host}, and create it again while both are connected");
+        return Warning::new(Code::NETWORK_SPLIT, message, remedy);
+    }
+
     let mut both = [own, other];
     both.sort_by_key(|record| &record.host);
     let [one, other] = both;
@@ -309,6 +368,14 @@ fn describe(
     Warning::new(Code::NETWORK_SPLIT, message, remedy)
 }
 
+/// Returns whether two networks have the same subnets, but only one's segment includes its name.
+fn differs_only_by_name(own: &NetworkRecord, other: &NetworkRecord) -> bool {
+    let bare = SegmentId::of_subnets(own.subnets.iter().copied());
+    let is_named =
+        |one: &NetworkRecord| one.segment.is_of_network_with(own.subnets.iter().copied());
+    (own.segment == bare && is_named(other)) || (other.segment == bare && is_named(own))
+}
+
 /// Returns whether two projects have each given a network with a `name` of its own the segment for
 /// their default network, by copying the guide's lines.
 fn has_project_segments(name: &str, own: &NetworkRecord, other: &NetworkRecord) -> bool {
@@ -325,7 +392,10 @@ fn is_cut_off(name: &str, own: &NetworkRecord, other: &NetworkRecord) -> bool {
     {
         return own.segment != other.segment;
     }
-    if own.segment.is_host_only() || other.segment.is_host_only() {
+    if own.segment.is_host_only()
+        || other.segment.is_host_only()
+        || differs_only_by_name(own, other)
+    {
         return true;
     }
     if own.segment.is_named() != other.segment.is_named() {

@@ -181,9 +181,6 @@ unexpected_warnings() { warnings_in "$1" warnings | sed '/^$/d'; }
 
 # Like the above for all of `weave status`, which also has the warnings of other hosts.
 status_shows() { weave "$1" status | matches -F -- "$2"; } # N TEXT
-names_outdated() { # N HOSTS: those whose settings have a replaced password
-  weave "$1" status | sed 's/ ([0-9a-f]*)//g' | matches -E "could join removed hosts: $2(;|\$)"
-}
 status_omits() { local all; all=$(weave "$1" status) && [[ $all != *"$2"* ]]; } # N TEXT
 
 # Prints the number of peers connected to host N, or nothing if its daemon does not respond.

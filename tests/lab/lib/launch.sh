@@ -48,6 +48,16 @@ restart_dockerd_in_namespace() { # N SCRIPT [FLAGS...]
 # Removes the plugin and its settings. The state in /var/lib/weave stays.
 remove_plugin() { d "$1" plugin rm -f "$PLUGIN" >/dev/null; } # N
 
+# Changes settings in the way that needs only Docker.
+set_on_plugin() { # N K=V...
+  lab plugin "$1" disable -f
+  lab plugin "$1" set "${@:2}"
+  lab plugin "$1" enable
+}
+
+# Whether the daemon has this password. A launch with another would restart it.
+has_password() { [[ $(trap - ERR; WEAVE_PASSWORD=$2 launch "$1" --dry-run --json --force 2>/dev/null | jq .password_differs) == false ]]; } # N PASSWORD
+
 plugin_settings() { d "$1" plugin inspect -f '{{.Settings.Env}}' "$PLUGIN"; } # N
 
 setting() { value "$1" "{{range .settings}}{{if eq .setting \"$2\"}}{{.value}}{{end}}{{end}}"; } # N NAME: the effective value
@@ -90,7 +100,7 @@ findings() { # N ARGS...
 launch_state() { # N
   daemon_pid "$1"
   d "$1" plugin inspect -f '{{.Id}} {{.Enabled}} {{.Settings.Env}}' "$PLUGIN"
-  on "$1" sh -c 'cksum /var/lib/docker/plugins/*/rootfs/weave* /var/lib/weave/launch.json /var/lib/weave/password || true' 2>&1
+  on "$1" sh -c 'cksum /var/lib/docker/plugins/*/rootfs/weave* /var/lib/weave/launch.json /var/lib/weave/password.json || true' 2>&1
 }
 
 # Asserts that a launch and its dry run fail with these findings, and change nothing.

@@ -35,10 +35,10 @@ pub struct PasswordKey(pub [u8; 32]);
 
 /// A hash by which a key can be recognised later, but not used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Fingerprint(String);
+pub struct Fingerprint(String);
 
-/// The keys that a password from the settings can stand for.
-#[derive(Debug, Clone)]
+/// The keys that a password can stand for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordKeys {
     /// The key of the [normalised](Secret::normalised) password.
     pub normalised: PasswordKey,
@@ -71,7 +71,8 @@ impl PasswordKeys {
             .any(|key| other.all().any(|theirs| theirs == key))
     }
 
-    fn all(&self) -> impl Iterator<Item = &PasswordKey> {
+    /// Returns the one or two keys.
+    pub fn all(&self) -> impl Iterator<Item = &PasswordKey> {
         self.verbatim.iter().chain([&self.normalised])
     }
 }
@@ -149,12 +150,14 @@ impl PasswordKey {
         Secret::new([TOKEN_PREFIX, &encoded].concat())
     }
 
-    pub(crate) fn fingerprint(&self) -> Fingerprint {
+    /// Returns the hash by which this key can be recognised.
+    pub fn fingerprint(&self) -> Fingerprint {
         let hash = Sha256::new_with_prefix(b"weave password fingerprint 1").chain_update(self.0);
         Fingerprint(BASE64_URL_SAFE_NO_PAD.encode(hash.finalize()))
     }
 
-    fn from_token(text: &str) -> Option<Self> {
+    /// Returns the key that `text` spells out, if it is a [token](Self::token).
+    pub fn from_token(text: &str) -> Option<Self> {
         let encoded = text.strip_prefix(TOKEN_PREFIX)?;
         let key = Zeroizing::new(BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?);
         Some(Self(key.as_slice().try_into().ok()?))

@@ -1,7 +1,7 @@
 //! The mesh's password, and its replacement at runtime (`docs/development/protocol.md`,
 //! "Password rotation").
 //!
-//! A mesh starts with the password from the settings, or with a key that its hosts agree on by
+//! A mesh starts with the password that its hosts were given, or with a key that its hosts agree on by
 //! [`pairing`]. `weave remove` and `weave password --change`
 //! create a *rotation*: a new key, with the list of members that may receive it. The rotations form
 //! the [`Keyring`], which neighbours pass to each other within their sessions.
@@ -21,35 +21,30 @@ use std::sync::Arc;
 use thiserror::Error;
 use weave_common::types::PeerId;
 
-pub(crate) use self::key::Fingerprint;
-pub use self::key::{PasswordKey, PasswordKeys};
+pub use argon2::Error as DeriveError;
+
+pub use self::key::{Fingerprint, PasswordKey, PasswordKeys};
 pub use self::keyring::{Diverged, Keyring, RemovedHost, RotationId};
 use crate::session::refusal::Refusal;
 
 /// The passwords with which this host authenticates its sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Passwords {
-    /// The password from the settings, if one is set.
+    /// The password that this host was given, if any.
     pub configured: Option<PasswordKey>,
     /// The other one of its [`PasswordKeys`], which hosts that were given other bytes may use.
     pub alias: Option<PasswordKey>,
-    /// The key from this host's state, if the settings have none or pairing has replaced theirs.
+    /// The key from this host's state, if it was given none or pairing has replaced that.
     pub stored: Option<PasswordKey>,
     /// The keyring, if it has replaced those.
     pub keyring: Option<Arc<Keyring>>,
 }
 
-/// The reason why a running mesh cannot take the password from new settings. Nothing was changed.
+/// A running mesh cannot take a password with which other peers would be members, because its replica
+/// holds the records of the old ones. Nothing was changed.
 #[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum SetPasswordError {
-    /// Other peers would be members afterwards, and the replica holds the records of the old ones.
-    #[error("a running daemon cannot switch to this password")]
-    OtherMesh,
-    /// Argon2 failed, probably for lack of memory.
-    #[error("cannot derive a key from the password: {0}")]
-    Derivation(argon2::Error),
-}
+#[error("a running daemon cannot switch to this password")]
+pub struct SetPasswordError;
 
 impl Passwords {
     /// Returns the passwords of a host that has no keyring.
@@ -68,19 +63,9 @@ impl Passwords {
         }
     }
 
-    /// Returns whether `key` is that of the password in the settings.
-    fn is_configured(&self, key: &PasswordKey) -> bool {
-        self.configured.as_ref() == Some(key) || self.alias.as_ref() == Some(key)
-    }
-
     /// Returns whether any host may join with `key`, provided that there is no keyring.
     pub(crate) fn accepts(&self, key: &PasswordKey) -> bool {
         self.current() == Some(key) || self.alias.as_ref() == Some(key)
-    }
-
-    /// Returns whether the settings have a password that the keyring has replaced.
-    pub(crate) fn has_outdated_setting(&self) -> bool {
-        self.configured.is_some() && self.current().is_some_and(|key| !self.is_configured(key))
     }
 
     /// Returns the latest rotation, which a handshake announces to the other side.

@@ -8,12 +8,15 @@
 //! its targets, those that other members have invited, and the members themselves. A new key
 //! therefore spreads through a mesh by further pairings, even to hosts that are offline now.
 //!
+//! A name stands for the addresses that it has when the first of them answers. A host that was given
+//! its key makes no such first contacts, because its list may still name a removed machine.
+//!
 //! A member that has kept its identity can always return, even from a backup that predates the key.
 //! A mesh that has chosen a password since then still pairs with the members that its keyring lists.
 //! It offers them the key that it began with, and they catch up from there like any other member.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -29,6 +32,9 @@ const FORMAT: u8 = 1;
 /// Maximum number of characters of a waiting host's name: Linux's `HOST_NAME_MAX`.
 const MAX_NICKNAME_LEN: usize = 64;
 
+/// Stands for the host at a further address of a name, until one answers there.
+const NOBODY: PeerId = PeerId::from_bytes([0; 16]);
+
 /// The part of pairing that must survive a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pairing {
@@ -38,7 +44,8 @@ pub struct Pairing {
     former: BTreeSet<Fingerprint>,
     /// The peers that have shared a generated key with this host.
     members: BTreeSet<PeerId>,
-    /// The targets at which a host has answered, each with that host until it is a member.
+    /// The targets at which a host has answered, each with that host until it is a member. The further
+    /// addresses of a name have [entries of their own](further).
     contacts: BTreeMap<String, Option<PeerId>>,
     /// The targets that the operator has named with `weave connect`.
     admissions: BTreeSet<String>,
@@ -110,25 +117,46 @@ impl Pairing {
         &self.members
     }
 
-    /// Returns whether a host has answered at `target`.
-    pub(crate) fn has_contacted(&self, target: &str) -> bool {
-        self.contacts.contains_key(target)
+    /// Returns whether the next host that answers at this address of `target` is a first contact.
+    pub(crate) fn awaits_answer(&self, target: &str, address: SocketAddr) -> bool {
+        !self.contacts.contains_key(target)
+            || self.contacts.get(&further(target, address)) == Some(&Some(NOBODY))
     }
 
-    /// Returns the host that first answered at `target`, unless it has become a member since.
-    pub(crate) fn invited_at(&self, target: &str) -> Option<PeerId> {
-        *self.contacts.get(target)?
+    /// Returns the hosts that first answered at `target`, unless they have become members since.
+    pub(crate) fn invited_at(&self, target: &str) -> impl Iterator<Item = PeerId> {
+        let from_target = self.contacts.range(target.to_owned()..);
+        let own = from_target.take_while(move |(key, _)| is_entry_of(target, key));
+        own.filter_map(|(_, peer)| peer.filter(|peer| *peer != NOBODY))
     }
 
-    /// Invites `peer`, provided that it is the first host to answer at `target`.
-    pub(crate) fn add_contact(&mut self, target: String, peer: PeerId) {
+    /// Invites `peer` if it is the first host to answer at `target`. Each of the `others` addresses
+    /// of that target can then have a first contact too.
+    pub(crate) fn add_contact(&mut self, target: &str, peer: PeerId, others: &[SocketAddr]) {
+        if self.contacts.contains_key(target) {
+            return;
+        }
+
         let invited = (!self.members.contains(&peer)).then_some(peer);
-        self.contacts.entry(target).or_insert(invited);
+        self.contacts.insert(target.to_owned(), invited);
+        for address in others {
+            self.contacts
+                .insert(further(target, *address), Some(NOBODY));
+        }
+    }
+
+    /// Invites `peer` if it is the first host to answer at a further address of `target`.
+    pub(crate) fn add_further_contact(&mut self, target: &str, address: SocketAddr, peer: PeerId) {
+        if let Some(invited) = self.contacts.get_mut(&further(target, address))
+            && *invited == Some(NOBODY)
+        {
+            *invited = (!self.members.contains(&peer)).then_some(peer);
+        }
     }
 
     /// Admits the next host that answers at `target` to the whole mesh.
     pub(crate) fn admit(&mut self, target: &str) {
-        self.contacts.remove(target);
+        self.contacts.retain(|key, _| !is_entry_of(target, key));
         self.admissions.insert(target.to_owned());
     }
 
@@ -224,6 +252,16 @@ impl PairingInfo {
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
         codec::decode(FORMAT, value).ok()
     }
+}
+
+/// Returns the key of the contact at a further address of `target`. No target has a space, and
+/// none of its characters sorts before one.
+fn further(target: &str, address: SocketAddr) -> String {
+    format!("{target} {address}")
+}
+
+fn is_entry_of(target: &str, key: &str) -> bool {
+    key.split(' ').next() == Some(target)
 }
 
 /// Makes a stranger's name safe to show in a terminal, on a page and next to a command.

@@ -28,8 +28,6 @@ pub(crate) struct Roster {
     proven: BTreeSet<PeerId>,
     /// The peers that have the latest rotation on disk.
     up_to_date: BTreeSet<PeerId>,
-    /// The peers whose settings still have a password that the keyring has replaced.
-    outdated_settings: BTreeSet<PeerId>,
     /// Whether this host has the latest rotation on disk.
     is_stored: bool,
     /// The latest rotation of each member whose keyring cannot be merged with ours.
@@ -42,8 +40,8 @@ pub(crate) struct RotationInfo {
     pub(crate) proof: [u8; 32],
     /// Whether the rotation would survive a reboot of the owner.
     pub(crate) is_stored: bool,
-    /// Whether the owner's settings have a password that the keyring has replaced.
-    pub(crate) has_outdated_setting: bool,
+    /// Sent as `false`, and ignored.
+    pub(crate) reserved: bool,
 }
 
 impl Roster {
@@ -141,7 +139,6 @@ impl Roster {
     /// Applies a peer's [`Kind::ROTATION`] record, or its deletion.
     pub(crate) fn handle_record(&mut self, owner: PeerId, value: Option<&[u8]>) {
         self.up_to_date.remove(&owner);
-        self.outdated_settings.remove(&owner);
         let Some(info) = self.verify(owner, value) else {
             return;
         };
@@ -151,9 +148,6 @@ impl Roster {
         if info.is_stored {
             self.up_to_date.insert(owner);
         }
-        if info.has_outdated_setting {
-            self.outdated_settings.insert(owner);
-        }
     }
 
     /// Returns whether `peer` has the latest rotation on disk.
@@ -161,17 +155,12 @@ impl Roster {
         self.up_to_date.contains(&peer)
     }
 
-    /// Returns the other peers whose settings have a password that the keyring has replaced.
-    pub(crate) fn outdated_settings(&self) -> impl Iterator<Item = PeerId> {
-        self.outdated_settings.iter().copied()
-    }
-
     /// Returns the value of this host's own record, if it has a keyring.
     pub(crate) fn record(&self, own: PeerId) -> Option<Bytes> {
         let info = RotationInfo {
             proof: self.keyring()?.proof_for(own),
             is_stored: self.is_stored,
-            has_outdated_setting: self.passwords.has_outdated_setting(),
+            reserved: false,
         };
         Some(info.encode())
     }
@@ -179,7 +168,6 @@ impl Roster {
     /// Drops the rotation status of a forgotten peer.
     pub(crate) fn forget(&mut self, peer: PeerId) {
         self.up_to_date.remove(&peer);
-        self.outdated_settings.remove(&peer);
         self.diverged.remove(&peer);
     }
 

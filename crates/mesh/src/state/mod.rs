@@ -142,6 +142,9 @@ pub struct MeshState {
     absent: Absent,
     problems: Problems,
 
+    /// Whether the settings have a password that this host could not take.
+    lacks_password: bool,
+
     chooser: AddressChooser,
     choices: Choices,
     /// The peers with a session that the chooser has yet to see.
@@ -197,6 +200,7 @@ impl MeshState {
             peers,
             absent,
             problems: Problems::default(),
+            lacks_password: false,
             chooser: AddressChooser::default(),
             choices: Choices::default(),
             newly_connected: BTreeSet::new(),

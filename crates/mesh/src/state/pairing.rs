@@ -1,6 +1,6 @@
 //! Keeps the invitations up to date, and applies the result of [pairing](crate::password::pairing).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -13,10 +13,33 @@ use crate::password::{Keyring, Passwords};
 use crate::waiting::MAX_WAITING;
 use crate::{DialOutcome, Refusal, TargetStatus, WaitingHost};
 
+/// A host that has answered at an address of a target, or that the target names by its ID.
+struct Contact {
+    target: String,
+    peer: PeerId,
+    address: Option<SocketAddr>,
+    /// The target's other addresses, at which other hosts may answer.
+    others: Vec<SocketAddr>,
+}
+
+impl Contact {
+    fn record(&self, pairing: &mut Pairing) {
+        pairing.add_contact(&self.target, self.peer, &self.others);
+        if let Some(address) = self.address {
+            pairing.add_further_contact(&self.target, address, self.peer);
+        }
+    }
+}
+
 impl MeshState {
     /// Sets the pairing state from disk. Call this before the first session.
     pub fn handle_pairing(&mut self, pairing: Pairing) {
         self.pairing = Some(pairing);
+    }
+
+    /// Stops making first contacts, because the operator meant this host to have a password.
+    pub(crate) fn handle_password_refused(&mut self) {
+        self.lacks_password = true;
     }
 
     /// Returns what a handshake needs in order to pair, or `None` if this host does not pair now.
@@ -32,7 +55,9 @@ impl MeshState {
             return None;
         }
 
-        let mut peers = pairing.members() | &self.own_invitations(|_| true);
+        let trusts_lists = passwords.configured.is_none() && !self.lacks_password;
+        let own = self.own_invitations(|target| trusts_lists || pairing.is_admission(target));
+        let mut peers = pairing.members() | &own;
         for info in self.pairing_records() {
             peers.extend(&info.invited);
         }
@@ -168,17 +193,15 @@ impl MeshState {
 
         // A target that is never dialled must not stay open for the next machine at its address.
         let outcomes = self.dialer.outcomes(|peer| connected.contains(&peer));
-        let mut contacts = BTreeMap::new();
+        let mut contacts = Vec::new();
         for target in self.listed_targets() {
-            let found = target
-                .addresses
-                .iter()
-                .find_map(|at| match outcomes.get(at) {
-                    Some(DialOutcome::Reachable(peer)) => Some(*peer),
-                    _ => None,
-                });
-            if let Some(peer) = found.or(target.target.parse().ok()) {
-                contacts.insert(target.target.clone(), peer);
+            for address in self.unanswered(target) {
+                if let Some(DialOutcome::Reachable(peer)) = outcomes.get(&address) {
+                    contacts.push(self.contact(target, Some(address), *peer));
+                }
+            }
+            if let Ok(peer) = target.target.parse() {
+                contacts.push(self.contact(target, None, peer));
             }
         }
 
@@ -187,8 +210,8 @@ impl MeshState {
             if is_active {
                 pairing.add_members(connected);
             }
-            for (target, peer) in contacts {
-                pairing.add_contact(target, peer);
+            for contact in contacts {
+                contact.record(pairing);
             }
         });
         self.publish_pairing(now);
@@ -229,7 +252,7 @@ impl MeshState {
             .listed_targets()
             .filter(|target| selected(&target.target));
         targets
-            .filter_map(|target| pairing.invited_at(&target.target))
+            .flat_map(|target| pairing.invited_at(&target.target))
             .collect()
     }
 
@@ -243,12 +266,30 @@ impl MeshState {
             .map(|(_, info)| info)
     }
 
-    /// Returns the listed targets at which no host has answered yet.
-    fn unanswered_targets(&self) -> impl Iterator<Item = &TargetStatus> {
-        self.listed_targets().filter(|target| {
+    /// Returns the addresses of a target at which the next host to answer is a first contact.
+    fn unanswered(&self, target: &TargetStatus) -> Vec<SocketAddr> {
+        let mut addresses = target.addresses.clone();
+        addresses.retain(|address| {
             let pairing = self.pairing.as_ref();
-            pairing.is_some_and(|pairing| !pairing.has_contacted(&target.target))
-        })
+            pairing.is_some_and(|pairing| pairing.awaits_answer(&target.target, *address))
+        });
+        addresses
+    }
+
+    fn contact(&self, target: &TargetStatus, address: Option<SocketAddr>, peer: PeerId) -> Contact {
+        // An address of the other IP version is the same host's, and may never answer.
+        let mut others = target.addresses.clone();
+        others.retain(|other| {
+            address.is_some_and(|at| at != *other && at.is_ipv4() == other.is_ipv4())
+                && !self.has_address(other.ip())
+        });
+
+        Contact {
+            target: target.target.clone(),
+            peer,
+            address,
+            others,
+        }
     }
 
     /// Notes that `peer` has answered at `address`. Returns whether that invites it.
@@ -262,23 +303,23 @@ impl MeshState {
         let predecessor = members.find(|member| self.dialer.addresses(*member).contains(&address));
 
         let mut contacts = Vec::new();
-        for target in self.unanswered_targets() {
-            if target.addresses.contains(&address) && peer != self.config.id {
+        for target in self.listed_targets() {
+            if self.unanswered(target).contains(&address) && peer != self.config.id {
                 let first = match predecessor {
                     Some(member) if !pairing.is_admission(&target.target) => member,
                     _ => peer,
                 };
-                contacts.push((target.target.clone(), first));
+                contacts.push(self.contact(target, Some(address), first));
             }
         }
         if contacts.is_empty() {
             return false;
         }
 
-        let is_invited = contacts.iter().any(|(_, first)| *first == peer);
+        let is_invited = contacts.iter().any(|contact| contact.peer == peer);
         self.edit_pairing(|pairing| {
-            for (target, first) in contacts {
-                pairing.add_contact(target, first);
+            for contact in contacts {
+                contact.record(pairing);
             }
         });
         self.publish_pairing(now);
@@ -287,8 +328,8 @@ impl MeshState {
 
     /// Skips the backoff of the targets that have not answered, since a caller may be one of them.
     fn dial_early(&mut self, now: Instant) {
-        let targets = self.unanswered_targets();
-        let addresses = Vec::from_iter(targets.flat_map(|target| target.addresses.clone()));
+        let targets = self.listed_targets();
+        let addresses = Vec::from_iter(targets.flat_map(|target| self.unanswered(target)));
         if !addresses.is_empty() && self.early_dials.try_acquire(now) {
             for address in addresses {
                 self.dialer.dial_now(address, now);

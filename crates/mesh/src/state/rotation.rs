@@ -45,10 +45,9 @@ impl MeshState {
         self.stop_dialling_removed();
     }
 
-    /// Sets the passwords after a change of the settings. The current one must stay the same.
-    pub fn handle_reconfigured(&mut self, passwords: Passwords, now: Instant) {
+    /// Sets the passwords after this host was given another. The current one must stay the same.
+    pub(crate) fn handle_reconfigured(&mut self, passwords: Passwords) {
         self.members.roster.set_passwords(passwords);
-        self.publish_rotation(now);
     }
 
     /// Tells the other peers that the keyring with this latest rotation is on disk.

@@ -360,7 +360,12 @@ impl LocalHost {
     /// Returns the network whose segment an attachment in `subnet` joins: that of the existing
     /// attachments, or else a Docker network that has the subnet but is not identified by it.
     fn network_selected_by(&self, subnet: IpNet) -> Option<&NetworkSpec> {
-        let is_candidate = move |spec: &&NetworkSpec| spec.has_subnet(subnet) && !spec.is_copy();
+        // A network with a name of its own must not divert the attachments of the network `weave`.
+        let is_bare = self.has_segment(&SegmentId::of_subnets([subnet]));
+        let is_candidate = move |spec: &&NetworkSpec| match &spec.options.sharing {
+            Sharing::Segment(segment) => !is_bare && segment.is_of_network_with([subnet]),
+            _ => spec.has_subnet(subnet),
+        };
         let candidates = || self.networks().filter(is_candidate);
 
         candidates()

@@ -64,8 +64,8 @@ use self::view::View;
 use self::vni::VniAllocator;
 use super::record::Listeners;
 use super::{
-    Config, EndpointSpec, ListenersUnknown, NetworkError, NetworkSpec, SelectedTransport, Sharing,
-    VNI_OPTION,
+    AccessOptions, Config, EndpointSpec, ListenersUnknown, NetworkError, NetworkSpec,
+    SelectedTransport, Sharing, VNI_OPTION,
 };
 
 /// State that survives a reboot: the networks, and the VNIs allocated as a swarm manager.
@@ -394,7 +394,7 @@ impl NetworkState {
     ) -> Result<bool, NetworkError> {
         // Attachments that name only a subnet join the Docker network that has it.
         if spec.options.for_attachments
-            && !spec.is_copy()
+            && !spec.has_given_segment()
             && let [pool] = &spec.pools[..]
         {
             spec.options.sharing = self.local.sharing_for_attachments(pool.subnet);
@@ -439,6 +439,19 @@ impl NetworkState {
             self.handle_create_network(spec)?;
         }
         Ok(())
+    }
+
+    /// Replaces a network's options for network policy. Returns whether they have changed.
+    pub(super) fn handle_access(
+        &mut self,
+        id: &NetworkId,
+        access: AccessOptions,
+    ) -> Result<bool, NetworkError> {
+        let Some(mut spec) = self.local.network(id).cloned() else {
+            return Ok(false);
+        };
+        spec.options.access = access;
+        self.handle_create_network(spec)
     }
 
     /// Removes a network and its remaining endpoints. Returns whether the network existed.

@@ -699,6 +699,9 @@ fn vxlan_over_ipv6_is_received_from_a_peer_that_is_reached_through_the_tunnel() 
         address: Some("fd00::2".parse().unwrap()),
     };
     one.state.handle_mesh_event(moved);
+    one.state.local.config.encryption.trusted = vec!["fd00::/64".parse().unwrap()];
+    one.state
+        .handle_transport(two.id, selected(Transport::Vxlan));
     let forwarding = one.forwarding();
     assert_eq!(*forwarding.flood, BTreeSet::from([Via::Tunnel(two.id)]));
     assert!(forwarding.receives_ipv6_vxlan);

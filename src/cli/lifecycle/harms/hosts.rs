@@ -1,8 +1,10 @@
 //! Finds out whether a launch would cut this host off from the others.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use weave_common::nicknames::short_list;
+use weave_common::warnings::Code;
 
 use super::previous::{Previous, is_early};
 use super::{Harm, Kind, Upgrade};
@@ -66,16 +68,42 @@ pub(in crate::cli) fn port(port: u16, in_use: &BTreeSet<u16>) -> Option<Harm> {
 }
 
 /// Returns the harm of a password that no other host has. `edited` is the user's own file with it.
-pub(in crate::cli) fn password(edited: Option<&str>) -> Harm {
+pub(in crate::cli) fn password(edited: Option<&Path>) -> Harm {
     let mut remedy = "to change the password on all hosts, run `weave password --change --stdin`, \
                       and to move this host to another mesh, run `weave stop` first"
         .to_owned();
     if let Some(file) = edited {
-        remedy += &format!("; if you have edited {file}, put the previous password back");
+        remedy += &format!(
+            "; if you have edited {}, put the previous password back",
+            file.display()
+        );
     }
 
     let message = "no other host has the new password, so it would shut this host out of the mesh";
     Harm::new(Kind::HostCutOff, "password", message, remedy)
+}
+
+/// Returns the harm of giving up the password of a connected host.
+pub(in crate::cli) fn no_password() -> Harm {
+    let message = "without its password, this host would be cut off from the hosts that have one";
+    let remedy = "do this on all nodes together, in a maintenance window";
+    Harm::new(Kind::HostCutOff, "password", message, remedy)
+}
+
+/// Checks a host that has relied on VXLAN, which the hosts of a swarm now use only if they trust it.
+pub(super) fn without_tunnel(previous: &Previous, trusts_a_subnet: bool) -> Option<Harm> {
+    let mut warnings = previous.own_warnings.iter();
+    let failure = warnings.find(|one| one.code == Code::TUNNEL_FAILED.name() && !one.is_outage)?;
+    if trusts_a_subnet {
+        return None;
+    }
+
+    let message = format!(
+        "this version encrypts all traffic, so this host's containers would be cut off: {}",
+        failure.message
+    );
+    let remedy = "follow the remedy in `weave status`, or give all hosts --trusted-subnets";
+    Some(Harm::new(Kind::HostCutOff, "tunnel", message, remedy))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ pub(super) mod disk;
 pub(super) mod hosts;
 mod names;
 pub(super) mod next_start;
+mod policy;
 mod previous;
 
 use std::fmt;
@@ -94,6 +95,8 @@ pub(super) struct Upgrade<'a> {
     pub(super) store: &'a Store,
     /// `None` on a new host, and if the previous version has been removed.
     pub(super) plugin: Option<&'a Plugin>,
+    /// Whether the launch leaves the host with any trusted subnet.
+    pub(super) trusts_a_subnet: bool,
 }
 
 impl Upgrade<'_> {
@@ -130,6 +133,8 @@ impl Upgrade<'_> {
         match Previous::read(self.client).await {
             Ok(previous) => {
                 harms.extend(hosts::incompatible(&previous));
+                harms.extend(hosts::without_tunnel(&previous, self.trusts_a_subnet));
+                harms.extend(policy::inherited(&previous));
                 harms.extend(names::find(self, &previous).await?);
                 harms.extend(catalog::find(self.paths, &previous).await?);
             }

@@ -144,6 +144,7 @@ mod tests {
             paths: &paths,
             store: &Store::at(paths.state()),
             plugin: None,
+            trusts_a_subnet: false,
         };
         let harms = find(&upgrade).await.unwrap();
         assert_eq!(

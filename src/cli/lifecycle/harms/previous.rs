@@ -19,6 +19,17 @@ pub(super) struct Previous {
     pub(super) mesh: Mesh,
     /// `None` if weaveDNS is turned off.
     pub(super) dns: Option<Dns>,
+    #[serde(default)]
+    pub(super) own_warnings: Vec<Warning>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Warning {
+    pub(super) code: String,
+    pub(super) subject: String,
+    pub(super) message: String,
+    pub(super) is_outage: bool,
 }
 
 #[derive(Debug, Deserialize)]

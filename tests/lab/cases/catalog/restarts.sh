@@ -29,7 +29,7 @@ done
 scenario 'the hosts get another password in their settings, one after the other'
 for number in 2 1 3; do
   lab plugin $number disable -f
-  on $number sh -c 'printf %s the-second-password >/var/lib/weave/password'
+  lab plugin $number set WEAVE_PASSWORD=the-second-password
   lab plugin $number enable
   pause $STABLE_SECONDS
 done

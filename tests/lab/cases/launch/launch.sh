@@ -51,9 +51,9 @@ for section in health hosts targets connections peers networks endpoints multica
   weave 1 status $section --json | jq -e . >/dev/null
   weave 1 status $section | matches .
 done
-weave 1 status hosts | matches -E '^host2 .* direct, VXLAN .* 1450 '
-assert_contains "$(weave 1 status peers)" 1450
-assert_contains "$(weave 1 status connections)" 1450
+weave 1 status hosts | matches -E '^host2 .* direct, VXLAN .* 1418 '
+assert_contains "$(weave 1 status peers)" 1418
+assert_contains "$(weave 1 status connections)" 1418
 weave 1 status plugin | matches -E '^/run/docker/plugins/weavemesh.sock +listening' || fail 'the driver socket is not listening'
 assert_omits /host/run weave 1 status plugin
 # Networks are shown by name.
@@ -116,7 +116,7 @@ mesh_ready 2
 scenario 'a host moves to a mesh with a password, but not by accident'
 assert_stops 1 host-cut-off:password --password=correct-horse
 mesh_ready 2
-on 1 test ! -e /var/lib/weave/password
+on 1 jq -e '.current == null' /var/lib/weave/password.json >/dev/null
 weave 1 stop
 assert_exit 1 'keeps trying' launch 1 --password=correct-horse --wait=1s
 launch 2 --password=correct-horse --wait=4m >/dev/null
@@ -125,15 +125,10 @@ scenario 'the password is hidden from users of the host and of Docker'
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is set'
 assert_omits correct-horse d 1 plugin inspect "$PLUGIN"
 assert_omits correct-horse on 1 ps -eww -o args=
-assert_eq "$(on 1 stat -c %a /var/lib/weave/password)" 600 'mode of the password file'
+assert_eq "$(on 1 stat -c %a /var/lib/weave/password.json)" 600 'mode of the password file'
 launch 1 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still set'
 assert_refused 'must not be empty' launch 1 --password=
-for number in 1 2; do
-  d $number plugin disable -f "$PLUGIN" >/dev/null
-  d $number plugin set "$PLUGIN" WEAVE_PASSWORD_FILE=
-done
-for number in 1 2; do launch $number >/dev/null; done
 mesh_ready 2
 
 scenario 'reset leaves nothing behind'

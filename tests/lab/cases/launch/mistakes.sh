@@ -27,7 +27,7 @@ d 1 network create weave >/dev/null
 before=$(docker_state)
 assert_exit 1 'network `weave`: ' launch 1 --port 7000 --password=first-password
 assert_eq "$(docker_state)" "$before" 'Docker after a failed first launch'
-on 1 test ! -e /var/lib/weave/password
+on 1 test ! -e /var/lib/weave/password.json
 d 1 network rm weave >/dev/null
 
 scenario "a file blocks the directory of the plugin's log"
@@ -81,7 +81,7 @@ assert_exit 1 'another program uses TCP port 7100' launch 1 --port 7100
 assert_eq "$(plugin_settings 1) $(daemon_pid 1)" "$before" 'settings and pid of the daemon'
 
 scenario 'a failed reconfiguration and a failed upgrade both leave the previous plugin running'
-plugin_state() { plugin_settings 1; on 1 sh -c 'cat /var/lib/weave/password; cksum /var/lib/docker/plugins/*/rootfs/weave | cut -d" " -f1'; }
+plugin_state() { plugin_settings 1; on 1 sh -c 'jq -c .current /var/lib/weave/password.json; cksum /var/lib/docker/plugins/*/rootfs/weave | cut -d" " -f1'; }
 other_build "$WORK/next"
 run 1 bystander weave
 lab plugin 1 disable -f

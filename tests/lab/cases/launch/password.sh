@@ -21,8 +21,6 @@ is_rejected() { # without --wait
 }
 wait_for 30 is_rejected
 
-# The state of a launch that was killed after storing the password, before the daemon has read it.
-on 2 sh -c 'printf "first-password\n\n" >/var/lib/weave/password'
 launch 2 --password=first-password --wait=4m >/dev/null
 is_connected
 
@@ -44,21 +42,22 @@ on 2 timeout 300 "$WEAVE" setup >/dev/null
 launch 2 >/dev/null
 assert_eq "$(plugin_settings 2)" "$before" 'settings after the plugin was created again'
 
-# The password file is enough.
+# The password needs no record of a launch.
 remove_plugin 2
 on 2 rm /var/lib/weave/launch.json
-assert_exit 0 'using the password stored in' launch 2 --port 7000 $UNDERLAY.1
+launch 2 --port 7000 $UNDERLAY.1 >/dev/null
 is_connected
 
 # `docker plugin set` overrides the stored password, and the next launch keeps the new one.
 former=$(weave 2 password)
 lab plugin 2 disable -f
-lab plugin 2 set WEAVE_PASSWORD=second
+lab plugin 2 set WEAVE_PASSWORD=third-password
 lab plugin 2 enable
 wait_for 20 weave 2 status
 current=$(weave 2 password)
 [[ $current != "$former" ]] || fail 'docker plugin set has not changed the password'
 
 assert_exit 0 'does not resolve' launch 2 nowhere.invalid
-assert_eq "$(on 2 head -n 1 /var/lib/weave/password)" second 'stored password'
+assert_eq "$(weave 2 password)" "$current" 'the password after a launch'
+assert_omits third-password plugin_settings 2
 launch_down

@@ -7,7 +7,7 @@ export PLUGIN=weave:latest
 . "$LIB/registry.sh"
 template=image
 
-export SECRET=a-long-enough-password CERTIFICATE=$WORK/cert.pem
+export CERTIFICATE=$WORK/cert.pem
 # At a higher rate, the requests pile up on a busy machine until PostgreSQL refuses connections.
 export INTERVAL=0.2
 weave() { on "$1" timeout 60 /run/weave/bin/weave "${@:2}"; }

@@ -74,7 +74,7 @@ set_vault "the first password, with a \$ and a ' in it"
 assert_eq "$(play --check)" "$(everywhere Install) $(everywhere Launch)" 'predicted changes'
 assert_empty on 1 find /usr/local/bin /var/lib/weave -mindepth 1
 assert_eq "$(play)" "$(everywhere Install) $(everywhere Launch)" changes
-assert_eq "$(on 3 head -n 1 /var/lib/weave/password)" "the first password, with a \$ and a ' in it" password
+has_password 3 "the first password, with a \$ and a ' in it"
 assert_eq "$(setting 1 WEAVE_PEERS)" "$UNDERLAY.1 $UNDERLAY.2 $UNDERLAY.3" peers
 
 nginx_image 2
@@ -126,19 +126,16 @@ assert_eq "$(play)" "$(everywhere Install) $(everywhere Launch)" changes
 for number in 1 2 3; do runs_program $number "$files/weave" || fail "host$number does not run the new version"; done
 assert_unnoticed 'the upgrade'
 
-scenario 'the hosts store a password that the mesh has changed'
+scenario 'a password that the mesh has changed needs no launch'
 weave 1 password --change --stdin --yes <<<the-second-password-of-the-mesh >/dev/null
-assert_eq "$(play --check)" "$(everywhere Launch)" 'predicted changes'
-assert_omits restarted sed -n '/^TASK .Launch/,$p' "$files/log"
-assert_eq "$(play)" "$(everywhere Launch)" changes
-wait_for 10 status_omits 1 'could join removed hosts'
+assert_empty play
 assert_unnoticed 'the change of the password'
 
 scenario 'a removed host that is still in the inventory does not get the password, whatever it reports'
 removed=$(value 3 '{{.mesh.id}}')
 weave 1 remove host3 --stdin --yes <<<the-third-password-of-the-mesh >/dev/null
 set_vault the-third-password-of-the-mesh
-assert_eq "$(play --limit '!host3')" 'Launch:host1 Launch:host2' changes
+assert_empty play --limit '!host3'
 weave 3 reset --yes --force
 assert_play_refused 'add -e weave_join=host3'
 assert_play_refused 'add -e weave_join=host3' --limit host3

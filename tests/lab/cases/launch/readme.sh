@@ -77,7 +77,7 @@ for number in 1 2; do lab dockerd $number restart; done
 swarm_make 2
 document=$REPO/docs/guides/swarm.md
 registry_up
-SECRET=a-long-enough-password readme_follow 'Install the plugin' >/dev/null
+readme_follow 'Install the plugin' >/dev/null
 assert_eq "$(readme_follow 'Create a network and a service')" "$NGINX_TITLE"
 d 1 service rm shop >/dev/null
 wait_for 30 no_tasks_left

@@ -58,7 +58,7 @@ assert_eq "$(weave 1 logs | grep -c 'Docker API proxy listening')" 1 'starts of 
 scenario 'a password that would shut the host out is refused'
 assert_stops 1 host-cut-off:password --password=second-password
 assert_exit 1 'weave password --change' launch 1 --password=second-password
-assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" first-password 'stored password'
+has_password 1 first-password
 mesh_ready 2
 wait_for 15 reaches 2 c2 "$one"
 

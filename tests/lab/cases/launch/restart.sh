@@ -76,14 +76,14 @@ weave 2 stop
 wait_for 10 has_connections 1 0
 WEAVE_PASSWORD=new-password PROGRAM=$other launch 1 --ipalloc-takeover-after=never >/dev/null
 settings=$(weave 1 status settings)
-assert_contains "$settings" 'set, from the file'
+assert_eq "$(setting 1 WEAVE_PASSWORD)" set 'the password'
 assert_contains "$settings" never
 assert_contains "$settings" $UNDERLAY.2
 weave 1 stop
 assert_refused 'not running' weave 1 status
-d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE= WEAVE_NICKNAME=one
+d 1 plugin set "$PLUGIN" WEAVE_NICKNAME=one
 assert_contains "$(PROGRAM=$other launch 1 --no-restart 2>&1)" 'ignoring obsolete --no-restart'
-launch 2 >/dev/null
+WEAVE_PASSWORD=new-password launch 2 >/dev/null
 mesh_ready 2
 assert_contains "$(weave 2 status peers)" one
 assert_eq "$(report 1 | jq -r .mesh.id)" "$name" 'the peer'

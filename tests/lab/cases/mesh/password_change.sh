@@ -5,16 +5,12 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 
-mesh_up 3 WEAVE_PASSWORD=new WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
+mesh_up 3 WEAVE_PASSWORD=new-password WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web --ip 10.40.$number.10; done
 reach() { (all_reach_all 1:c1:10.40.1.10 2:c2:10.40.2.10 3:c3:10.40.3.10); }
 reach
-set_password() { # N PASSWORD
-  lab plugin "$1" disable -f
-  lab plugin "$1" set "WEAVE_PASSWORD=$2"
-  lab plugin "$1" enable
-}
+set_password() { set_on_plugin "$1" "WEAVE_PASSWORD=$2"; } # N PASSWORD
 change_settings() { # N PASSWORD
   set_password "$@"
   mesh_ready 3
@@ -22,14 +18,14 @@ change_settings() { # N PASSWORD
 }
 
 echo 'a host with another password is refused, and its traffic stops'
-set_password 3 old
+set_password 3 old-password
 wait_for 15 has_connections 3 0
 wait_for 15 has_connections 1 1
 wait_for 10 reaches_not 3 c3 10.40.1.10
 assert_isolated 3 c3 1 c1 10.40.1.10
 wait_for 10 status_shows 1 'its password differs from this one'
 assert_exit 1 'is shut out, because its password differs' weave 1 status --check
-change_settings 3 new
+change_settings 3 new-password
 wait_for 10 status_omits 1 'its password differs'
 
 echo 'with one command, and without a restart'
@@ -42,8 +38,9 @@ assert_eq "$(change --yes | jq .changed)" false 'whether repeating the command c
 reach
 assert_eq "$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)" "$daemons" "the daemons' processes"
 change_settings 3 newer-password
-change_settings 1 new
-wait_for 10 names_outdated 2 'host1, host2'
+change_settings 1 newer-password
+change_settings 1 new-password
+assert_no_warnings 2
 
 echo 'a host that avoids every handshake loses its traffic too'
 wait_for_preferred_transports
@@ -52,7 +49,7 @@ on 3 nft 'add table inet quiet
   add rule inet quiet out tcp sport 6783 drop; add rule inet quiet out tcp dport 6783 drop'
 wait_for 30 has_connections 1 1
 reaches 3 c3 10.40.1.10
-for number in 1 2; do set_password $number newest; done
+for number in 1 2; do set_password $number newest-password; done
 wait_for 20 reaches 1 c1 10.40.2.10
 for number in 1 2; do
   wait_for 10 reaches_not 3 c3 10.40.$number.10

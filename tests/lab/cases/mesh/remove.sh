@@ -98,11 +98,6 @@ lists() { report "$1" | jq -e --arg name "$2" 'any(.mesh.peers[]; .nickname == $
 wait_for 10 lists 1 other
 assert_exit 2 'hosts can change their names' weave 1 remove host3 --yes
 
-echo 'the status names the members until they are launched with the new password'
-wait_for 10 names_outdated 3 'host1, host2, host4'
-for number in 1 2 4; do launch $number --password=second-password >/dev/null; done
-wait_for 10 status_omits 3 'replaced password'
-
 echo 'weave reset ends in the same state as weave remove'
 d 4 rm -f c4 >/dev/null
 weave 4 reset --yes

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Networks with the same subnet but different works.weave.network names are isolated. Without that
-# option, a copied subnet does not join networks of different names.
+# Networks with the same subnet but different works.weave.network names are isolated. So are
+# networks with different names in Docker.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3
@@ -19,23 +19,30 @@ d 1 stop red1 >/dev/null
 reaches_not 2 red2 10.40.0.10
 reaches 3 other 10.40.0.10
 
-scenario 'a copied subnet is refused, on the same host and on another'
+scenario 'a copied subnet joins nothing, on the same host or on another'
 start() { d "$1" run --rm --network "$2" lab true; } # N NETWORK
 network 1 prod --subnet 10.41.0.0/16
 run 1 db prod --ip 10.41.0.10
-network 2 test --subnet 10.41.0.0/16
-wait_for 10 has_warning 2 network-merged 'network test has the same subnet as network prod on host host1'
-assert_refused 'same subnet as network prod on host host1' start 2 test
-d 2 network rm test >/dev/null
 network 1 test --ipam-driver "$PLUGIN" --subnet 10.41.0.0/16
-assert_refused 'same subnet as network prod on this host' start 1 test
+network 2 test --ipam-driver "$PLUGIN" --subnet 10.41.0.0/16
+for number in 1 2; do run $number tester test --ip 10.41.0.2$number; done
+wait_for 10 reaches 2 tester 10.41.0.21
+for number in 1 2; do assert_isolated $number tester 1 db 10.41.0.10; done
+assert_refused 'belongs to the networks' weave 1 expose 10.41.0.200/16
 
-scenario 'the network that is in use keeps working, also after a restart of the daemon'
+scenario 'the networks keep their segments after a restart of the daemon'
 kill_and_replace_daemon 1
-start 1 prod
-assert_refused 'same subnet as network prod' start 1 test
-d 1 network rm test >/dev/null
-wait_for 10 has_no_warning 1 network-merged ''
+assert_reachable_again 2 tester 10.41.0.21
+assert_isolated 2 tester 1 db 10.41.0.10
+
+scenario 'an attached address joins the network that has its subnet, whichever comes first'
+weave 2 expose 10.41.0.200/16 >/dev/null
+wait_for 10 on 2 ping -c 1 -W 2 10.41.0.21
+weave 3 expose 10.43.0.200/16 >/dev/null
+network 3 later --subnet 10.43.0.0/16 --ip-range 10.43.3.0/24
+run 3 late later --ip 10.43.3.10
+wait_for 10 on 3 ping -c 1 -W 2 10.43.3.10
+for number in 2 3; do weave $number hide "$(on $number ip -o -4 address show | grep -oE '10\.4[13]\.0\.200/16')" >/dev/null; done
 
 scenario 'a policy in a label of the network is refused'
 network 3 labelled --subnet 10.42.0.0/16 --label works.weave.allow=none

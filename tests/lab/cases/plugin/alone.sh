@@ -22,8 +22,12 @@ registry_up
 on 2 mount -o remount,noexec /run
 
 scenario 'a mistyped password is in the log, with a remedy that needs only Docker'
-SECRET=a-long-enough-password readme_only_host=1 readme_follow 'Install the plugin' >/dev/null
-SECRET=a-long-enough-pasword readme_only_host=2 readme_follow 'Install the plugin' >/dev/null
+readme_follow 'Install the plugin' >/dev/null
+mesh_ready 2
+for number in 1 2; do lab plugin $number disable -f; done
+lab plugin 1 set WEAVE_PASSWORD=a-long-enough-password
+lab plugin 2 set WEAVE_PASSWORD=a-long-enough-pasword
+for number in 1 2; do lab plugin $number enable; done
 wait_for 20 docker_log 2 'outage began (host-refused)'
 line=$(docker_log 2 'outage began (host-refused)')
 assert_contains "$line" 'the passwords differ'

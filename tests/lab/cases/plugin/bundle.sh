@@ -29,7 +29,7 @@ for variable in "SETTINGS=WEAVE_PASSWORD=$password" "WEAVE_PASSWORD=$password"; 
 done
 made install
 on 1 env WEAVE_PASSWORD="$password" /usr/local/bin/weave launch
-assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" "$password" password
+has_password 1 "$password"
 on 1 test -x /usr/local/bin/weave
 on 1 test -s /usr/local/share/man/man1/weave-status.1
 d 1 network rm weave >/dev/null

@@ -109,7 +109,7 @@ on 1 test ! -e /usr/bin/weave
 on 1 dpkg --install "$sources/next.deb"
 typed 1 'weave launch'
 assert_eq "$(value 1 '{{.mesh.id}}')" "$name" 'peer ID'
-assert_contains "$(plugin_settings 1)" WEAVE_PASSWORD_FILE=/var/lib/weave/password
+assert_eq "$(value 1 '{{.mesh.password}} {{.mesh.generated}}')" 'true false' 'whether it has kept its password'
 container_has_network
 
 scenario 'purging keeps the state if it is in use, or may be'

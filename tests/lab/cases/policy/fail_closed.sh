@@ -67,7 +67,7 @@ assert_denied 2 friend tcp 10.41.0.10 81
 
 # The same network without the option.
 network 1 closed --subnet 10.41.0.0/16
-assert_refused "recreate it with -o '$ALLOW=friend:80'" d 1 run --rm --network closed lab true
+wait_for 5 has_warning 1 policy-differs 'applies that of the other hosts: `friend:80`'
 d 1 network rm closed >/dev/null
 network 1 closed --subnet 10.41.0.0/16 -o "$ALLOW=*"
 run 1 stray closed --ip 10.41.0.20

@@ -75,7 +75,7 @@ outage 'one host has another mesh port' 'different ports.* 7000 .on host2' \
 
 # ---- links ------------------------------------------------------------------------------------------
 
-warning 'two hosts lose their route' '^on host1: the chosen network does not reach host2 .*takes another path' \
+warning 'two hosts lose their route' '^on host1: the preferred network does not reach host2 .*takes another path' \
   'on 1 ip route add blackhole $UNDERLAY.2/32' 'on 1 ip route del blackhole $UNDERLAY.2/32'
 
 warning 'a firewall closes UDP' 'UDP is blocked.*host2.*allow UDP port 6783' \

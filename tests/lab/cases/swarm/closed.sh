@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Without any configuration, a swarm's mesh admits only swarm nodes. It rejects outside hosts, and
+# Without a password, a swarm's mesh admits only swarm nodes. It rejects outside hosts, and
 # removed nodes that still have a valid certificate and are unaware of their removal.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
@@ -15,7 +15,7 @@ ended_sessions() { # on all hosts
 
 lab_up 3
 swarm_make 2
-lab plugin all install "WEAVE_PEERS=$(peer_list 3)"
+lab plugin all install "WEAVE_PEERS=$(peer_list 3)" WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
 for number in 1 2; do wait_for 40 plugin_known_to_swarm "$number"; done
 for number in 1 2; do wait_for 15 has_connections "$number" 1; done
 wait_for 15 refused 3 "join this host to the swarm"

@@ -4,6 +4,6 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/machine.sh"
 
-mesh_up 3 WEAVE_PASSWORD=secret
+mesh_up 3 WEAVE_PASSWORD=secret-password
 local_network 3 web 10.40
 machine_moves

@@ -5,9 +5,9 @@
 
 lab_up 3
 for number in 1 2; do
-  lab plugin $number install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=x WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
+  lab plugin $number install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=secret-password WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
 done
-lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=x
+lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=secret-password
 mesh_ready 3
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web; done

@@ -12,7 +12,7 @@ for settings in WEAVE_TRUSTED_SUBNETS=100.64.0.0/24 ''; do
   daemons 'a b' '100.64.0.1 100.64.0.2' $settings
   expose a 10.40.0.1/16
   expose b 10.40.0.2/16
-  wait_for 20 takes b 'tunnel UDP is blocked; the tunnel uses TCP 6783'
+  wait_for 20 takes b 'tunnel UDP is blocked; the tunnel uses TCP'
   assert_traffic_passes 10.40.0.2
   in_place middle nft delete table bridge t
   if [[ -n $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel the subnet is not trusted'; fi

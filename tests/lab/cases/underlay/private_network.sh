@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The hosts are listed by their addresses on a private network. No plaintext appears on the public
-# link, wherever the default routes are, and whatever a lease on that link says.
+# link, wherever the default routes are, even if a lease on that link repeats the private address.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/vpn.sh"
@@ -31,7 +31,7 @@ on 1 sysctl -qw net.ipv4.conf.{all,eth1}.rp_filter=0
 on 1 sh -ec "ip address add 10.0.0.11/32 dev eth0; ip route add 10.0.0.12 via $UNDERLAY.254 src 10.0.0.11"
 # Any earlier, the router would itself move the private network's packets to the public link.
 router ip route add 10.0.0.12 via $UNDERLAY.2
-wait_for 30 has_warning 1 path-off-network 'host2 at 10.0.0.12 by eth1'
+wait_for 30 has_warning 1 path-off-network 'host2 at 10.0.0.12'
 kill_and_replace_daemon 1
 assert_detour
 
@@ -40,11 +40,9 @@ router ip route delete 10.0.0.12
 on 1 sh -ec 'ip route delete 10.0.0.12; ip address delete 10.0.0.11/32 dev eth0'
 assert_vxlan 10.0.0.11 10.0.0.12
 
-scenario 'the operator accepts a new name of the interface'
+scenario 'the interface gets another name'
 on 1 sh -ec 'ip link set eth1 down; ip link set eth1 name ens4 up
   ip route add 10.0.0.1 dev ens4; ip route replace default via 10.0.0.1'
-wait_for 30 has_warning 1 path-off-network 'run `weave launch` again'
-launch 1 >/dev/null
 assert_vxlan 10.0.0.11 10.0.0.12
 assert_no_plaintext
 

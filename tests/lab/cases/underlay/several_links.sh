@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# VXLAN works, without a warning, where several interfaces lead to the chosen network.
+# VXLAN works, without a warning, where several interfaces lead to the trusted network.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/vpn.sh"

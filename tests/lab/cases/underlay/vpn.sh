@@ -16,7 +16,7 @@ assert_on_the_vpn() {
   for number in 1 2; do
     wait_for 30 shows_path $number $((3 - number)) 'direct, VXLAN' $VPN.$((3 - number))
     wait_for 30 has_sessions_within $number $VPN
-    wait_for 10 has_no_warning $number any 'chosen network'
+    wait_for 10 has_no_warning $number any 'preferred network'
   done
   wait_for 10 reaches 1 c1 "$there"
   assert_no_plaintext

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Two hosts are upgraded while their private network is down, so that they cannot simply choose it
-# again. Their traffic on the other network must stay encrypted.
+# Two hosts are upgraded while their private network is down. Their traffic on the other network must
+# stay encrypted.
 . "$(dirname "$0")/common.sh"
 . "$LIB/sites.sh"
 
