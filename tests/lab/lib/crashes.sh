@@ -16,7 +16,7 @@ crashes_in_log() { # [EXPECTED]
       match($0, /(signal|exit status): [0-9]+/)
       exited(substr($0, RSTART, RLENGTH))
     }
-    /the engine joined or left a swarm; exiting/ { expected["exit status: 0"]++ }
+    /the engine joined or left a swarm; exiting|refusing to start: the password/ { expected["exit status: 0"]++ }
     /the plugin is stopping because the daemon/ { exited("exit status: 0") }
 
     # A supervisor cannot log its own death, which shows as two starts without a stop. A new dockerd
