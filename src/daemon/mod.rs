@@ -58,7 +58,7 @@ use weave_transport::{path_mtu, vxlan_senders};
 
 use self::context::DaemonContext;
 use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
-use crate::password::{Import, Sources};
+use crate::password::{Import, Sources, rotation};
 use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
 use crate::status::{Collector, UnlaunchedPlugin, http};
@@ -138,6 +138,7 @@ pub(crate) async fn run(
 
     // The control socket comes last, so that nothing misses a reload.
     let (daemon, transport) = build(&context, certificates, &password, &mut tasks).await;
+    tasks.spawn(rotation::follow(Arc::clone(&daemon)));
     start_forwarding(&context, &daemon, transport, &mut tasks);
     let service_reporter = reconcile::start(&daemon, &mut tasks);
     serve_status(&context, &daemon, process, &mut tasks);

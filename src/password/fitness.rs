@@ -46,6 +46,16 @@ pub(crate) enum Unfit {
     MangledKey,
 }
 
+impl Unfit {
+    /// Returns how to get a fit password for a new mesh, or the key that was meant.
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Self::MangledKey => "copy the key again, without quotes",
+            _ => "generate one with `openssl rand -hex 16`",
+        }
+    }
+}
+
 /// Checks the password in the first line of `text`.
 pub(crate) fn check_new(text: &Secret) -> Result<(), Unfit> {
     let mut lines = text.reveal().lines();

@@ -6,10 +6,12 @@
 //! source changes to it, or when a launch is given it. Nothing else changes the password: no source
 //! that stays the same, is emptied or is deleted, and no new installation with an earlier password.
 //!
-//! The mesh can [rotate](weave_mesh::password) that password, and then ignores it.
+//! The mesh can [rotate](weave_mesh::password) that password, and then ignores it. A rotation is
+//! newer than whatever the file contains at that time, even if the host has not read that yet.
 
 mod fitness;
 mod migration;
+pub(crate) mod rotation;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -107,6 +109,20 @@ impl Sources<'_> {
             refusal,
             is_first_start,
         }
+    }
+
+    /// Keeps the present content of the file from ever replacing the password. Blocks the thread.
+    fn skip_file(&self) -> Result<(), StoreError> {
+        let file = self.settings.password_file.as_deref();
+        let Some(Ok(offer)) = file.map(|file| self.read_file(file)) else {
+            return Ok(());
+        };
+        if let Some(mut state) = DOCUMENT.load_if_present(self.store)?
+            && state.mark_as_read(&offer)
+        {
+            DOCUMENT.save(self.store, &state)?;
+        }
+        Ok(())
     }
 
     /// Returns the passwords of the setting and of the file, in that order. Blocks the thread.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use figment::Figment;
 use serde::{Deserialize, Serialize};
-use weave_common::text::hide_key;
+use weave_common::text::{has_key, hide_key};
 
 use super::layer::{self, Layer};
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, Setting, Settings, Shape};
@@ -25,7 +25,8 @@ const NOT_SETTINGS: [&str; 2] = [weave_common::paths::HOST_ROOT_VARIABLE, "WEAVE
 
 const NOT_UTF8: &str = "must be valid UTF-8";
 
-const GARBLED: &str = "it cannot be split into settings and hosts; check its quotes and dashes";
+const GARBLED: &str = "it cannot be split into settings and hosts; check its quotes and dashes, \
+                       and that it has no key in place of a host";
 
 /// The settings in effect, and the input that was rejected when they were loaded.
 #[derive(Debug, Clone)]
@@ -203,7 +204,9 @@ impl Loader {
                 self.reject(None, name, Some(entry), reason);
                 break;
             }
-            if let Err(expected) = layer.add(setting, entry) {
+            if !setting.is_secret() && has_key(entry) {
+                self.reject(fallback, name, None, "a key belongs in WEAVE_PASSWORD");
+            } else if let Err(expected) = layer.add(setting, entry) {
                 self.reject(fallback, name, Some(entry), format!("expected {expected}"));
             }
         }

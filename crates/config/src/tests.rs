@@ -287,12 +287,15 @@ fn an_unusable_password_file_is_an_error() {
 }
 
 #[test]
-fn a_key_is_no_host_and_is_not_repeated() {
+fn a_key_in_another_setting_is_refused_and_not_repeated() {
     let key = "WEAVEKEY-1-k3Jd8a1Qz";
     for (name, text) in [
         ("WEAVE_PEERS", format!("h1 {key}")),
         ("WEAVE_PEERS", format!("h1,{}:6783", key.to_lowercase())),
         ("EXTRA_ARGS", format!("h1 {key}")),
+        ("EXTRA_ARGS", format!("--nickname={key}")),
+        ("WEAVE_NICKNAME", key.to_owned()),
+        ("WEAVE_PASSWORD_FILE", format!("/{key}")),
     ] {
         let (settings, rejected) = load(&[(name, &text)], &[]);
         assert_eq!(rejected.len(), 1, "{text}");

@@ -272,6 +272,21 @@ impl Mesh {
         }
     }
 
+    /// Waits until this host has stored a later rotation of the password than it has at the call.
+    pub fn rotated(&self) -> impl Future<Output = ()> + use<> {
+        let mesh = self.clone();
+        let mut stored = self.lock().stored_rotation.subscribe();
+        let before = self.lock().credentials.passwords.rotation();
+
+        async move {
+            while stored.changed().await.is_ok() {
+                if mesh.lock().credentials.passwords.rotation() != before {
+                    return;
+                }
+            }
+        }
+    }
+
     /// Returns the peers that were removed permanently.
     pub fn removed(&self) -> BTreeSet<PeerId> {
         match &self.lock().credentials.passwords.keyring {

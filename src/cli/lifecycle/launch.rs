@@ -152,6 +152,13 @@ impl Launch {
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
         plan.harms = launcher.find_harms(&plan, switches).await?;
 
+        if plan.password.relation == PasswordMatch::Replaced {
+            eprintln!(
+                "weave: warning: the mesh has replaced this password, so it has no effect; `weave \
+                 password` prints the current one"
+            );
+        }
+
         let is_refused = !plan.harms.is_empty() && !self.force;
         if !is_refused {
             for harm in &plan.harms {
@@ -592,13 +599,6 @@ impl<'a> Launcher<'a> {
 
     /// Returns what the plan would change, and says how that would disturb the host.
     fn preview(&self, plan: &Plan, switches: Switches) -> io::Result<CommandOutcome> {
-        if plan.password.relation == PasswordMatch::Replaced {
-            eprintln!(
-                "weave: warning: the mesh has replaced this password; `weave password` prints the \
-                 current one"
-            );
-        }
-
         if plan.method == Method::Reload {
             terminal::print("the plugin would not restart\n")?;
         } else if self.running().is_some() {

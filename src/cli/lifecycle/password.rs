@@ -118,7 +118,9 @@ impl PasswordRequest<'_> {
             ..self.previous
         };
         let offer = sources.read().pop().transpose();
-        let Some(offer) = offer.map_err(|error| CommandError::Usage(error.to_string()))? else {
+        let remedy = "name a file that stays on this host, or pass the password in WEAVE_PASSWORD";
+        let offer = offer.map_err(|error| CommandError::Usage(format!("{error}\n{remedy}")))?;
+        let Some(offer) = offer else {
             return Ok(None);
         };
 
@@ -126,9 +128,10 @@ impl PasswordRequest<'_> {
             && !is_used_at(&offer.keys, self.listed_addresses().await).await
         {
             return Err(CommandError::Usage(format!(
-                "cannot use this password: {reason}; generate one with `openssl rand -hex 16`\n\
+                "cannot use this password: {reason}; {}\n\
                  if a mesh already uses it, name one of its running hosts, or launch with the \
-                 WEAVE_PASSWORD that `weave password` prints there"
+                 WEAVE_PASSWORD that `weave password` prints there",
+                reason.remedy()
             )));
         }
         Ok(Some(offer))

@@ -91,8 +91,7 @@ assert_eq "$(report 1 | jq -r .mesh.id)" "$name" 'the peer'
 scenario 'a reset gives the host a new identity'
 d 1 rm -f c1 c3 >/dev/null
 on 1 timeout 30 "$WEAVE" reset --yes >/dev/null
-launch 1 $UNDERLAY.2 >/dev/null
-admit 2 1
+WEAVE_PASSWORD=new-password launch 1 $UNDERLAY.2 >/dev/null
 mesh_ready 2
 assert_ne "$(report 1 | jq -r .mesh.id)" "$name" 'peer IDs before and after a reset'
 launch_down

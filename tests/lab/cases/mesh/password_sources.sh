@@ -57,8 +57,10 @@ write_file first-password
 launch 1 --password-file $FILE >/dev/null
 assert_has first-password
 
-scenario 'after a change for the whole mesh, the file can stay as it is'
+scenario 'a change for the whole mesh is newer than the file, even if the host has not read that'
+write_file unread-password
 weave 2 password --change --stdin --yes <<<fourth-password >/dev/null
+wait_for 10 has_password 1 fourth-password
 restart_plugin 1
 wait_for 30 has_connections 1 1
 has_password 1 fourth-password

@@ -2,6 +2,7 @@
 # The bundle installs with `docker plugin`, and `make install` and `uninstall` work. The plugin
 # has exactly the privileges listed in docs/reference/settings.md, and enabling it does not block.
 . "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/launch.sh"
 template=image
 
 lab_up 1
