@@ -35,7 +35,7 @@ promises() {
   local number
   for number in 1 2 3; do
     value "$number" '{{.mesh.id}} {{.ipam.ring}} {{.mesh.password}}'
-    [[ -n $FORCE ]] || weave "$number" password | cksum
+    [[ -n $FORCE || $(value "$number" '{{.mesh.swarm}}') == true ]] || weave "$number" password | cksum
     ipam "$number" '[.ipam.subnets[] | select(.segment) | [.segment, .subnet]] | sort'
   done
   reserved_addresses

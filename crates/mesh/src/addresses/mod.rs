@@ -133,12 +133,16 @@ impl AddressChooser {
             }
         }
 
-        // The default route leads to every address, so another route is better evidence.
         paths.into_iter().min_by_key(|path| {
+            // A listed address that the peer has lost, as with its cable, yields to a trusted one.
+            let is_lost = path.detour.is_some() && !is_behind_nat && !is_advertised(path.remote);
+            let is_chosen = path.is_listed && !is_lost;
+            let is_encrypted = path.exits.is_empty() || is_lost;
+
+            // The default route leads to every address, so another route is better evidence.
             let defaults = &self.host.default_sources;
             let is_default = path.route_source.is_none_or(|ip| defaults.contains(&ip));
-            let is_encrypted = path.exits.is_empty();
-            (!path.is_listed, is_encrypted, is_default)
+            (!is_chosen, is_encrypted, !path.is_listed, is_default)
         })
     }
 

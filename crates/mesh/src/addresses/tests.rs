@@ -73,6 +73,8 @@ struct Fixture {
     chooser: AddressChooser,
     kernel: Kernel,
     targets: Vec<TargetStatus>,
+    /// The addresses at which the peer has been before.
+    former: Vec<SocketAddr>,
 }
 
 impl Fixture {
@@ -97,6 +99,7 @@ impl Fixture {
             },
             kernel,
             targets: targets.iter().map(target).collect(),
+            former: Vec::new(),
         }
     }
 
@@ -119,7 +122,8 @@ impl Fixture {
             proof: None,
             preferred: preferred.to_vec(),
         };
-        let known = Vec::from_iter(preferred.iter().chain(&session).map(with_port));
+        let mut known = Vec::from_iter(preferred.iter().chain(&session).map(with_port));
+        known.extend(&self.former);
         let lookup = |to| self.kernel.route(to);
         self.chooser.choose_path(&info, &known, session, &lookup)
     }
@@ -201,6 +205,16 @@ fn a_listed_address_beats_a_trusted_one_which_beats_any_other() {
     assert_eq!(host.describe(&theirs), "10.0.0.2 eth1");
     host.chooser.trusted.clear();
     assert_eq!(host.describe(&theirs), "100.64.0.2");
+}
+
+#[test]
+fn a_listed_address_that_the_peer_has_lost_yields_only_to_a_trusted_one() {
+    let mut host = Fixture::typical(&["10.0.0.0/16"], &["10.0.0.2"]);
+    host.former.push(SocketAddr::new(ip("10.0.0.2"), 6783));
+    for (now, expected) in [("10.0.0.12", "10.0.0.12"), ("192.168.1.2", "10.0.0.2")] {
+        let path = host.path(&[ip(now)], Some(ip(now))).unwrap();
+        assert_eq!(path.remote, ip(expected));
+    }
 }
 
 #[test]

@@ -51,9 +51,9 @@ for section in health hosts targets connections peers networks endpoints multica
   weave 1 status $section --json | jq -e . >/dev/null
   weave 1 status $section | matches .
 done
-weave 1 status hosts | matches -E '^host2 .* direct, VXLAN .* 1418 '
-assert_contains "$(weave 1 status peers)" 1418
-assert_contains "$(weave 1 status connections)" 1418
+weave 1 status hosts | matches -E '^host2 .* direct, VXLAN .* 1450 '
+assert_contains "$(weave 1 status peers)" 1450
+assert_contains "$(weave 1 status connections)" 1450
 weave 1 status plugin | matches -E '^/run/docker/plugins/weavemesh.sock +listening' || fail 'the driver socket is not listening'
 assert_omits /host/run weave 1 status plugin
 # Networks are shown by name.

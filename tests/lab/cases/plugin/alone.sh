@@ -28,13 +28,13 @@ for number in 1 2; do lab plugin $number disable -f; done
 lab plugin 1 set WEAVE_PASSWORD=a-long-enough-password
 lab plugin 2 set WEAVE_PASSWORD=a-long-enough-pasword
 for number in 1 2; do lab plugin $number enable; done
-wait_for 20 docker_log 2 'outage began (host-refused)'
-line=$(docker_log 2 'outage began (host-refused)')
+wait_for 20 docker_log 2 'outage began (host-shut-out)'
+line=$(docker_log 2 'outage began (host-shut-out)')
 assert_contains "$line" 'the passwords differ'
-assert_contains "$line" "$WEAVE help host-refused"
+assert_contains "$line" "$WEAVE help host-shut-out"
 assert_omits launch echo "$line"
 assert_omits launch weave 2 status hosts
-remedy=$(warnings_with 2 host-refused | grep -o '`[^`]*docker plugin disable[^`]*' | sed -n '1s/`//p')
+remedy=$(warnings_with 2 host-shut-out | grep -o '`[^`]*docker plugin disable[^`]*' | sed -n '1s/`//p')
 typed 2 "SECRET=a-long-enough-password; $remedy" >/dev/null
 mesh_ready 2
 
@@ -51,8 +51,8 @@ readme_only_host=1 readme_follow 'Change a setting' >/dev/null
 wait_for 10 prints '80 443' setting 1 WEAVE_PUBLISH_PORTS
 
 scenario 'the outage is logged once at its beginning and at its end, despite the restart'
-wait_for 50 docker_log 2 'outage ended (host-refused)'
-for event in began ended; do is_logged_once 2 "outage $event (host-refused)"; done
+wait_for 50 docker_log 2 'outage ended (host-shut-out)'
+for event in began ended; do is_logged_once 2 "outage $event (host-shut-out)"; done
 
 scenario 'so is one that a task of the daemon has found'
 d 2 network create -d bridge hidden >/dev/null

@@ -4,6 +4,8 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 
+# Encrypted traffic would pause with the daemon.
+trust_underlay
 swarm_up 3
 network 1 web --attachable
 run 2 probe web

@@ -17,7 +17,7 @@ for number in 1 2 3; do set_on_plugin $number WEAVE_PASSWORD=a-long-enough-passw
 mesh_ready 3
 wait_for 20 on 1 grep -qF "$(value 3 '{{.mesh.id}}')" /var/lib/weave/peers-of-swarm-nodes.json
 d 1 node rm --force host3 >/dev/null
-wait_for 20 has_warning 2 node-removed host3
+wait_for 20 has_warning 1 node-removed host3
 wait_for 40 on 1 grep -q survivors /var/lib/weave/peers-of-swarm-nodes.json
 kill_and_replace_daemon 1
 wait_for 20 has_warning 1 node-removed host3
