@@ -2,7 +2,7 @@
 # usage: rolling.sh standalone|swarm [PASSWORD]
 #
 # Upgrades three hosts one at a time under traffic. Everything must work after each step, and after a
-# reboot. Only the traffic of the host being upgraded may be interrupted. Without a password, the hosts pair.
+# reboot. Only the traffic of the host being upgraded may be interrupted. Without a password, standalone hosts pair.
 mode=$1 password=${2:-}
 . "$(dirname "$0")/common.sh"
 . "$(dirname "$0")/$mode.sh"
@@ -25,9 +25,10 @@ assert_new_command_works() {
   d 1 rm -f mistyped >/dev/null
 }
 
-start_pings() {
+start_pings() { # HOST-TO-UPGRADE
   local number
-  wait_for_preferred_transports
+  # In a swarm without a password, nodes of f0543944 prefer VXLAN, which the upgraded ones refuse.
+  [[ $1 != 1 && $mode == swarm && -z $password ]] || wait_for_preferred_transports
   for number in 1 2 3; do
     ping_start "$number" "$(client_on "$number")" "$(client_address "$(next_host "$number")")" "$WORK/ping$number"
   done
@@ -65,7 +66,7 @@ fi
 promised=$(promises) running=$(running_containers)
 for host in 1 2 3; do
   scenario "the upgrade of host$host"
-  start_pings
+  start_pings $host
   upgrade $host
   mesh_ready 3
   assert_grows $host

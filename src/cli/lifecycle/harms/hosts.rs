@@ -114,6 +114,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_host_that_has_done_without_its_tunnel_is_cut_off() {
+        for (is_outage, trusts_a_subnet, is_harmed) in [
+            (false, false, true),
+            (false, true, false),
+            (true, false, false),
+        ] {
+            let warning = weave_common::warnings::Warning::new(Code::TUNNEL_FAILED, "no", "fix");
+            let report = json!({
+                "version": "3.0.0+f0543944",
+                "mesh": {"id": PeerId::from_bytes([1; 16]), "peers": []},
+                "own_warnings": [warning.outage_if(is_outage)],
+            });
+            let previous = serde_json::from_value(report).unwrap();
+            let harm = without_tunnel(&previous, trusts_a_subnet);
+            assert_eq!(harm.is_some(), is_harmed);
+        }
+    }
+
+    #[test]
     fn only_a_connected_host_of_an_early_version_is_incompatible() {
         let [me, other] = [1, 2].map(|byte| PeerId::from_bytes([byte; 16]));
         for (version, reachable, is_harmed) in [

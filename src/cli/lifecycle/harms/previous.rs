@@ -29,6 +29,7 @@ pub(super) struct Warning {
     pub(super) code: String,
     pub(super) subject: String,
     pub(super) message: String,
+    #[serde(rename = "outage")]
     pub(super) is_outage: bool,
 }
 
@@ -57,7 +58,8 @@ pub(super) struct Dns {
 
 impl Previous {
     pub(super) async fn read(client: &Client) -> Result<Self, CommandError> {
-        let report = client.raw_sections(&[Section::Dns, Section::Peers]).await?;
+        let sections = [Section::Dns, Section::Peers, Section::Policy];
+        let report = client.raw_sections(&sections).await?;
         Ok(serde_json::from_str(&report).map_err(io::Error::from)?)
     }
 

@@ -44,7 +44,7 @@ done
 
 scenario 'a key is refused where a host belongs, and is not repeated'
 set_on_plugin 2 EXTRA_ARGS= "WEAVE_PEERS=$UNDERLAY.1 $key"
-wait_for 10 has_warning 2 setting-invalid 'not a key'
+wait_for 10 has_warning 2 setting-invalid WEAVE_PEERS
 secret=${key#WEAVEKEY-1-}
 shown() {
   launch 2 $UNDERLAY.1 "$key" || true

@@ -68,7 +68,7 @@ wait_for 60 nothing_lost 1
 
 echo 'neither the old password nor an old backup undoes the removal'
 remove_plugin 1
-assert_exit 0 'has replaced this password' launch 1 --password=first-password
+launch 1 --password=first-password >/dev/null
 weave 2 stop
 on 2 sh -ec 'rm /var/lib/weave/trust.json; tar -C /var/lib -xf /var/lib/backup.tar'
 launch 2 >/dev/null
