@@ -87,14 +87,26 @@ impl AddressChooser {
             .iter()
             .filter(|target| target.source != TargetStatus::SWARM)
             .flat_map(|target| target.addresses.iter().copied());
-        let is_other = |at: &SocketAddr| !at.ip().is_loopback() && !self.host.has(at.ip());
-        self.listed = listed.filter(is_other).collect();
-        self.preferred = self.find_preferred(lookup);
+        let listed = listed.filter(|at| !at.ip().is_loopback());
+        let (own, others): (BTreeSet<_>, _) = listed.partition(|at| self.host.has(at.ip()));
+        self.listed = others;
+
+        // While the listed network is down, no route shows that this host belongs there.
+        let mut preferred = self.find_preferred(lookup);
+        if self.explicit.is_none() {
+            preferred.extend(own.iter().map(SocketAddr::ip));
+        }
+        self.preferred = unique(preferred).take(MAX_ADDRESSES).collect();
     }
 
     /// Returns the value of [`PeerInfo::preferred`] for this host.
     pub(crate) fn preferred(&self) -> &[IpAddr] {
         &self.preferred
+    }
+
+    /// Returns the listed addresses that have this IP address.
+    pub(crate) fn listed_with(&self, ip: IpAddr) -> impl Iterator<Item = SocketAddr> {
+        self.listed.iter().copied().filter(move |at| at.ip() == ip)
     }
 
     /// Returns the addresses of a host that listens on all of them, in order of preference.
@@ -169,7 +181,7 @@ impl AddressChooser {
             all.retain(|ip| self.trusts(*ip));
         }
         all.sort_by_key(|ip| !self.trusts(*ip));
-        unique(all).take(MAX_ADDRESSES).collect()
+        all
     }
 
     fn path_to(&self, remote: IpAddr, lookup: RouteLookup<'_>) -> Path {

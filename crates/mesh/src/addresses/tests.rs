@@ -156,6 +156,13 @@ fn a_host_prefers_its_explicit_then_its_listing_then_its_trusted_address() {
 }
 
 #[test]
+fn a_host_keeps_its_listed_address_while_that_network_has_no_route() {
+    let mut host = Fixture::typical(&[], &["10.0.0.1", "10.0.0.2"]);
+    host.kernel.routes.retain(|(_, hops)| hops != &["eth1"]);
+    assert_eq!(host.preferred(), ["192.168.1.1", "10.0.0.1"]);
+}
+
+#[test]
 fn the_default_route_does_not_stand_in_for_a_trusted_vpn() {
     for explicit in [None, Some(ip("100.64.0.1"))] {
         let mut host = Fixture::typical(&["100.64.0.0/10"], &["100.64.0.2"]);

@@ -138,7 +138,14 @@ impl MeshState {
     fn update_path(&mut self, peer: PeerId, lookup: RouteLookup<'_>) -> bool {
         let link = self.sessions.link_to(peer);
         let session = link.map(|link| link.session().remote.ip());
-        let known = self.dialer.addresses(peer);
+        let mut known = self.dialer.addresses(peer);
+
+        // A peer stops advertising its listed address while that network is down.
+        if let Some(previous) = self.choices.paths.get(&peer).filter(|path| path.is_listed) {
+            let listed = self.chooser.listed_with(previous.remote);
+            known.extend(listed.filter(|at| self.dialer.found_at(*at).is_none_or(|id| id == peer)));
+        }
+
         let info = self.peers.info(peer);
         let path = info.and_then(|info| self.chooser.choose_path(info, &known, session, lookup));
 

@@ -16,6 +16,8 @@ lab_up 2
 WEAVE_PASSWORD=first-password launch 2 >/dev/null
 
 scenario 'an installation with an unfit password fails'
+# Docker starts the plugin repeatedly, and may kill the last attempt.
+expect_exit 1 supervisor
 if lab plugin 1 install WEAVE_PASSWORD=SECRET >/dev/null 2>&1; then fail 'the plugin has accepted the password SECRET'; fi
 prints false d 1 plugin inspect -f '{{.Enabled}}' "$PLUGIN"
 log_contains 1 'fewer than 8 characters'
