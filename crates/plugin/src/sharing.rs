@@ -277,17 +277,17 @@ impl SharingResolver<'_> {
     /// Returns the sharing that follows from Docker's definition of a network.
     fn of_definition(self, network: &Network, id: &NetworkId, could_be_chosen: bool) -> Sharing {
         // Docker's own IPAM driver ignores the option.
-        if network.ipam.driver != BUILTIN_IPAM_DRIVER
-            && let Some(name) = network.ipam.options.get(NAME_OPTION)
-            && !name.is_empty()
-            && name != DEFAULT_NETWORK
-        {
+        let name = network.ipam.options.get(NAME_OPTION);
+        let name =
+            name.filter(|name| !name.is_empty() && network.ipam.driver != BUILTIN_IPAM_DRIVER);
+        if let Some(name) = name.filter(|name| *name != DEFAULT_NETWORK) {
             return Sharing::ByName(name.clone());
         }
 
+        // A name that remains is that of the default network, whose segment has none.
         if could_be_chosen {
             Sharing::HostOnly(id.clone())
-        } else if self.belongs_to_bare_subnets(network) {
+        } else if name.is_some() || self.belongs_to_bare_subnets(network) {
             Sharing::BySubnets
         } else {
             Sharing::Segment(SegmentId::of_network(&network.name, network.subnets()))
