@@ -174,7 +174,7 @@ warnings_with() { # N CODE
 # Whether such a warning exists, and mentions a detail such as a container's name.
 has_warning() { warnings_with "$1" "$2" | matches -F -- "${3:-$2}"; } # N CODE [DETAIL]
 has_no_warning() { local all; all=$(warnings_with "$1" "$2") && [[ $all != *"${3:-$2}"* ]]; } # N CODE [DETAIL]
-first_warning() { weave "$1" report --json | jq -r '.warnings[0].code'; } # N
+code_of_first_warning() { weave "$1" report --json | jq -r '.warnings[0].code'; } # N
 
 # Asserts that host N lists no warning. Those of other hosts end late.
 assert_no_warnings() { wait_for 5 prints '' unexpected_warnings "$1"; } # N

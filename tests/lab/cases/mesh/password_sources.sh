@@ -29,7 +29,7 @@ scenario 'a later unfit password changes nothing, and is the first outage, also 
 set_on_plugin 1 WEAVE_PASSWORD=changeme
 lab dockerd 1 restart
 assert_has first-password
-wait_for 10 prints password-refused first_warning 1
+wait_for 10 prints password-refused code_of_first_warning 1
 assert_exit 1 placeholder weave 1 status --check
 assert_exit 1 placeholder launch 1
 

@@ -10,7 +10,7 @@ scenario 'an unfit password leaves the certificates in force'
 set_on_plugin 2 WEAVE_PASSWORD=SECRET
 mesh_ready 3
 prints true value 2 '{{.mesh.swarm}}'
-wait_for 10 prints password-refused first_warning 1
+wait_for 10 prints password-refused code_of_first_warning 1
 
 scenario 'a removed node that has the password is reported, also after a restart'
 for number in 1 2 3; do set_on_plugin $number WEAVE_PASSWORD=a-long-enough-password; done
