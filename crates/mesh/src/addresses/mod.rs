@@ -94,7 +94,8 @@ impl AddressChooser {
         // While the listed network is down, no route shows that this host belongs there.
         let mut preferred = self.find_preferred(lookup);
         if self.explicit.is_none() {
-            preferred.extend(own.iter().map(SocketAddr::ip));
+            let own = own.iter().map(SocketAddr::ip);
+            preferred.extend(own.filter(|ip| !self.host.internal.contains(ip)));
         }
         self.preferred = unique(preferred).take(MAX_ADDRESSES).collect();
     }
@@ -146,10 +147,13 @@ impl AddressChooser {
         }
 
         paths.into_iter().min_by_key(|path| {
-            // A listed address that the peer has lost, as with its cable, yields to a trusted one.
-            let is_lost = path.detour.is_some() && !is_behind_nat && !is_advertised(path.remote);
-            let is_chosen = path.is_listed && !is_lost;
-            let is_encrypted = path.exits.is_empty() || is_lost;
+            // A listed address yields to a trusted one if the peer has lost it, as with its cable, or
+            // sends from another. VXLAN is accepted only from the address to which it is sent.
+            let is_lost = path.detour.is_some() && !is_advertised(path.remote);
+            let is_one_way = !path.exits.is_empty() && !info.preferred.contains(&path.remote);
+            let yields = !is_behind_nat && (is_lost || is_one_way);
+            let is_chosen = path.is_listed && !yields;
+            let is_encrypted = path.exits.is_empty() || yields;
 
             // The default route leads to every address, so another route is better evidence.
             let defaults = &self.host.default_sources;

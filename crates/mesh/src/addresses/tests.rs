@@ -225,6 +225,14 @@ fn a_listed_address_that_the_peer_has_lost_yields_only_to_a_trusted_one() {
 }
 
 #[test]
+fn plaintext_goes_to_the_address_from_which_the_peer_sends() {
+    let mut host = Fixture::typical(&["10.0.0.0/16"], &["10.0.9.2"]);
+    host.former.push(SocketAddr::new(ip("10.0.9.2"), 6783));
+    assert_eq!(host.describe(&["10.0.0.2"]), "10.0.0.2 eth1");
+    assert_eq!(host.describe(&["10.0.0.2", "10.0.9.2"]), "10.0.9.2 eth1");
+}
+
+#[test]
 fn a_peer_behind_a_nat_is_not_sought_at_its_own_address() {
     let (own, outside) = (ip("172.16.0.2"), ip("203.0.113.2"));
     let mut host = Fixture::typical(&[], &[]);

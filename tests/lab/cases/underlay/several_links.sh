@@ -41,7 +41,7 @@ for number in 1 2; do
     ip route add 10.0.0.0/8 nexthop via 10.1.$number.1 nexthop via 10.2.$number.1"
 done
 for number in 1 2; do launch $number 10.255.0.1 10.255.0.2 >/dev/null; done
-assert_vxlan 10.255.0.1 10.255.0.2
+assert_vxlan '10\.[12]\.1\.2' '10\.[12]\.2\.2'
 assert_nothing_dropped
 
 unwire
