@@ -22,7 +22,9 @@ if lab plugin 1 install WEAVE_PASSWORD=SECRET >/dev/null 2>&1; then fail 'the pl
 prints false d 1 plugin inspect -f '{{.Enabled}}' "$PLUGIN"
 log_contains 1 'fewer than 8 characters'
 lab plugin 1 set WEAVE_PASSWORD=first-password WEAVE_PEERS=$UNDERLAY.2
-lab plugin 1 enable
+# One of Docker's own attempts may be under way, and succeed.
+enable_unless_enabled() { plugin_enabled 1 || d 1 plugin enable "$PLUGIN"; }
+wait_for 40 enable_unless_enabled
 assert_has first-password
 
 scenario 'a later unfit password changes nothing, and is the first outage, also after a restart of Docker'
