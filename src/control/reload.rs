@@ -69,13 +69,7 @@ impl Reloader {
 
     fn apply_password(&self, loaded: &mut LoadedSettings) -> Result<(), ControlError> {
         let daemon = &self.daemon;
-        let sources = Sources {
-            settings: &loaded.settings,
-            plugin: daemon.plugin.as_deref(),
-            store: &daemon.store,
-            paths: &daemon.paths,
-        };
-        let import = sources.import();
+        let import = Sources::of_daemon(daemon, &loaded.settings).import();
 
         if let Some(keys) = import.state.current() {
             let applied = daemon.mesh.set_password(keys.clone());

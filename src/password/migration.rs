@@ -41,7 +41,7 @@ pub(super) fn resume(sources: &Sources<'_>, history: PasswordHistory) -> HostPas
         Some(file) => file == Path::new(STORED_PASSWORD) && settings.password.is_some(),
         None => true,
     };
-    if let Some(offer) = of_launch.filter(|_| is_outdated) {
+    if is_outdated && let Some(offer) = of_launch {
         state.mark_as_read(&offer);
     }
     state

@@ -27,6 +27,7 @@ use weave_mesh::password::DeriveError;
 
 pub(crate) use self::fitness::{Unfit, check_new};
 pub(crate) use self::state::{HostPassword, Offer};
+use crate::subsystems::Subsystems;
 
 /// The password. Without it, a stale setting would count as new.
 pub(crate) const DOCUMENT: Document<HostPassword, Report> = Document::new("password").holding(
@@ -74,7 +75,17 @@ pub(crate) struct Import {
     pub(crate) is_first_start: bool,
 }
 
-impl Sources<'_> {
+impl<'a> Sources<'a> {
+    /// Returns the sources of a running daemon that has these `settings`.
+    pub(crate) fn of_daemon(daemon: &'a Subsystems, settings: &'a Settings) -> Self {
+        Self {
+            settings,
+            plugin: daemon.plugin.as_deref(),
+            store: &daemon.store,
+            paths: &daemon.paths,
+        }
+    }
+
     /// Reads the state and the sources, and changes neither. Blocks the thread.
     pub(crate) fn import(&self) -> Import {
         let mut is_new_host = false;

@@ -18,12 +18,7 @@ pub(crate) async fn follow(daemon: Arc<Subsystems>) {
         rotated = daemon.mesh.rotated();
 
         let settings = daemon.loaded.borrow().settings.clone();
-        let sources = Sources {
-            settings: &settings,
-            plugin: daemon.plugin.as_deref(),
-            store: &daemon.store,
-            paths: &daemon.paths,
-        };
+        let sources = Sources::of_daemon(&daemon, &settings);
         if let Err(error) = run_blocking(|| sources.skip_file()) {
             tracing::warn!(%error, "failed to record that the password file is outdated");
         }

@@ -73,7 +73,9 @@ impl PasswordRequest<'_> {
         let had = stored.as_ref().unwrap_or(&import.state).current();
 
         let given = self.read_given(&state).await?;
-        if let Some(outage) = import.outage().filter(|_| given.is_none()) {
+        if given.is_none()
+            && let Some(outage) = import.outage()
+        {
             return Err(CommandError::Failed(format!(
                 "nothing was changed: {outage}"
             )));
@@ -94,6 +96,10 @@ impl PasswordRequest<'_> {
             }
         }
 
+        let mut edited = None;
+        if import.state.current() != had {
+            edited.clone_from(&self.previous.settings.password_file);
+        }
         let is_file_refused = matches!(
             import.refusal,
             Some(Refusal::File { .. } | Refusal::Unfit { file: Some(_), .. })
@@ -105,8 +111,7 @@ impl PasswordRequest<'_> {
                 relation => relation,
             },
             drops_file: is_file_refused && self.given.password_file.is_none(),
-            edited: (self.previous.settings.password_file.clone())
-                .filter(|_| import.state.current() != had),
+            edited,
             state,
         })
     }
