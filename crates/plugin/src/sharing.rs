@@ -276,18 +276,17 @@ impl SharingResolver<'_> {
 
     /// Returns the sharing that follows from Docker's definition of a network.
     fn of_definition(self, network: &Network, id: &NetworkId, could_be_chosen: bool) -> Sharing {
-        // Docker's own IPAM driver ignores the option.
-        let name = network.ipam.options.get(NAME_OPTION);
-        let name =
-            name.filter(|name| !name.is_empty() && network.ipam.driver != BUILTIN_IPAM_DRIVER);
-        if let Some(name) = name.filter(|name| *name != DEFAULT_NETWORK) {
-            return Sharing::ByName(name.clone());
+        let name = name_in_ipam_options(network);
+        if let Some(name) = name
+            && name != DEFAULT_NETWORK
+        {
+            return Sharing::ByName(name.to_owned());
         }
 
-        // A name that remains is that of the default network, whose segment has none.
+        // The segment of the default network has no name.
         if could_be_chosen {
             Sharing::HostOnly(id.clone())
-        } else if name.is_some() || self.belongs_to_bare_subnets(network) {
+        } else if name == Some(DEFAULT_NETWORK) || self.belongs_to_bare_subnets(network) {
             Sharing::BySubnets
         } else {
             Sharing::Segment(SegmentId::of_network(&network.name, network.subnets()))
@@ -383,6 +382,15 @@ fn uses_builtin_ipam(request: &wire::NetworkRequest) -> bool {
 
 fn has_explicit_segment(spec: &NetworkSpec) -> bool {
     spec.options.vni.is_some() || spec.options.segment.is_some()
+}
+
+/// Returns the name option of a network's IPAM driver, unless that is Docker's own, which ignores it.
+fn name_in_ipam_options(network: &Network) -> Option<&str> {
+    let name = network.ipam.options.get(NAME_OPTION)?;
+    if name.is_empty() || network.ipam.driver == BUILTIN_IPAM_DRIVER {
+        return None;
+    }
+    Some(name)
 }
 
 /// Returns the subnets that nothing in a network's definition shows to be the user's.
