@@ -21,6 +21,8 @@ expect_exit 1 supervisor
 if lab plugin 1 install WEAVE_PASSWORD=SECRET >/dev/null 2>&1; then fail 'the plugin has accepted the password SECRET'; fi
 prints false d 1 plugin inspect -f '{{.Enabled}}' "$PLUGIN"
 log_contains 1 'fewer than 8 characters'
+# Docker retries for half a minute, and those attempts would overlap with the next start.
+sleep 30
 lab plugin 1 set WEAVE_PASSWORD=first-password WEAVE_PEERS=$UNDERLAY.2
 # One of Docker's own attempts may be under way, and succeed.
 enable_unless_enabled() { plugin_enabled 1 || d 1 plugin enable "$PLUGIN"; }
