@@ -23,6 +23,7 @@ const PAGES: &[(&str, &str)] = &[
     ("networks", include_str!("../docs/guides/networks.md")),
     ("policy", include_str!("../docs/guides/policy.md")),
     ("production", include_str!("../docs/guides/production.md")),
+    ("production-standalone", include_str!("../docs/guides/production-standalone.md")),
     ("proxy", include_str!("../docs/guides/proxy.md")),
     ("publish", include_str!("../docs/guides/publish.md")),
     ("swarm", include_str!("../docs/guides/swarm.md")),

@@ -15,10 +15,13 @@ use tracing::debug;
 use weave_attach::{AttachedEndpoints, Attachments};
 use weave_common::labels::ContainerLabels;
 use weave_common::stage::Stage;
+use weave_common::swarm::SWARM_SERVICE_ID;
 use weave_common::types::EndpointId;
 use weave_docker::mirror::{Container, Containers, Mirror};
+use weave_labels::service_labels::ServicePolicies;
 use weave_labels::workloads::Workloads;
 use weave_network::{EndpointPort, EndpointPorts, Networks};
+use weave_policy::ServicePolicy;
 
 use crate::stages::Stages;
 
@@ -41,6 +44,8 @@ pub(crate) struct Local {
     pub stage: Stage,
     /// Its labels, as resolved against its image. `None` while Docker does not describe that.
     pub labels: Option<ContainerLabels>,
+    /// The policy that it gets from its swarm service. `None` while that is unknown.
+    pub service: Option<ServicePolicy>,
     /// Its endpoints on our networks, whether Docker or `weave attach` has created them.
     pub endpoints: BTreeMap<EndpointId, EndpointPort>,
 }
@@ -72,6 +77,7 @@ pub(crate) async fn join(
         return;
     }
 
+    let mut services = workloads.services().changes();
     let mut labels = Labels::new(workloads);
     loop {
         // Copied one by one, so that no sender waits for another channel.
@@ -92,6 +98,7 @@ pub(crate) async fn join(
             Ok(()) = containers.changed() => {}
             Ok(()) = attached.changed() => {}
             Some(()) = stages.changed() => {}
+            Some(()) = services.next() => {}
             Some(()) = labels.finish_lookups() => {}
             () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
             else => return,
@@ -178,6 +185,25 @@ async fn look_up(
     (container.id.clone(), labels.ok())
 }
 
+fn service_policy(
+    services: &ServicePolicies,
+    running: &Containers,
+    container: &Container,
+) -> Option<ServicePolicy> {
+    if !container.is_task() {
+        return Some(ServicePolicy::default());
+    }
+
+    // A task that has not been read yet may have later labels than the service's register.
+    let task = running.task(container);
+    if task.is_none() && running.tasks().is_some_and(|tasks| !tasks.is_empty()) {
+        return None;
+    }
+
+    let service = container.labels.any(SWARM_SERVICE_ID)?;
+    Some(services.assigned(service, task)?.policy)
+}
+
 fn derive(
     previous: &Locals,
     (running, stages, labels): (&Containers, &Stages, &Labels),
@@ -201,10 +227,12 @@ fn derive(
         let endpoints = BTreeMap::from_iter(found);
 
         let stage = stages.of(running, container);
+        let service = service_policy(labels.workloads.services(), running, container);
         let labels = labels.by_container.get(id);
         let is_current = |old: &&Arc<Local>| {
             Arc::ptr_eq(&old.container, container)
                 && old.stage == stage
+                && old.service == service
                 && old.labels.as_ref().map(ContainerLabels::is_image_known)
                     == labels.map(ContainerLabels::is_image_known)
                 && old.endpoints.keys().eq(endpoints.keys().copied())
@@ -216,6 +244,7 @@ fn derive(
                 container: Arc::clone(container),
                 stage,
                 labels: labels.cloned(),
+                service,
                 endpoints: endpoints
                     .map(|(id, port)| ((*id).clone(), (*port).clone()))
                     .collect(),

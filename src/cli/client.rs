@@ -14,7 +14,6 @@ use weave_common::http_client::{self, RequestError};
 use weave_common::paths::Paths;
 
 use super::error::CommandError;
-use super::process::offered_command;
 use crate::control::{COMMAND_TIMEOUT, Command, PolicyCommand};
 use crate::daemon::failed_start;
 use crate::status::Report;
@@ -164,7 +163,6 @@ impl Client {
             path,
             reason,
             failed_start: failed_start::cause(&self.paths),
-            start: offered_command::start_command(&self.paths),
         }
     }
 }

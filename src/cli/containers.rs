@@ -11,7 +11,6 @@ use weave_docker::engine::{Engine, EngineError};
 use super::client::Client;
 use super::lifecycle::docker_host::DockerHost;
 use super::lifecycle::install::{self, has_our_driver};
-use super::process::offered_command;
 use crate::status::render::Section;
 
 /// Replaces each container name that looks like an ID prefix with that container's ID.
@@ -51,18 +50,17 @@ pub(super) async fn warn_of_affected(engine: &Engine, paths: &Paths, removed: Op
         return;
     }
     let names = Vec::from_iter(names).join(" ");
-    let start = offered_command::start_command(paths);
 
     // The namespace holds the bridges, which keep forwarding without the daemon.
     if paths.run().join("netns").join(NAMESPACE).exists() {
         eprintln!(
             "weave: these containers have no encrypted traffic and no weaveDNS until you run \
-             `{start}`: {names}"
+             `weave launch`: {names}"
         );
     } else {
         eprintln!(
             "weave: containers are cut off because their network interfaces were deleted; to \
-             reconnect them, run `{start}` and then `docker restart {names}`"
+             reconnect them, run `weave launch` and then `docker restart {names}`"
         );
     }
 }

@@ -17,7 +17,7 @@ use super::{DENIED, FAILED, NOT_RUNNING, UNREACHABLE, USAGE, advice};
 pub(super) enum CommandError {
     /// No daemon listens on the control socket.
     #[error(
-        "the daemon is not running: {}\nto start it, run: {start}",
+        "the daemon is not running: {}\nto start it, run: weave launch",
         match failed_start {
             Some(cause) => format!("the plugin failed to start: {cause}"),
             None => format!("{}: {reason}", path.display()),
@@ -30,8 +30,6 @@ pub(super) enum CommandError {
         reason: io::Error,
         /// Why the plugin could not start the daemon, if it tried.
         failed_start: Option<String>,
-        /// The command that starts the daemon on this host.
-        start: String,
     },
     /// The user may not open the control socket, which only root can access.
     #[error(

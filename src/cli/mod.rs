@@ -26,7 +26,7 @@ use self::commands::{
     dns_args, docker_env, flows, logs, manual, ps, remote, remove, retired, status,
 };
 use self::error::CommandError;
-use self::lifecycle::{launch, reset, toggle, uninstall};
+use self::lifecycle::{launch, reset, toggle, uninstall, upgrade};
 use self::outcome::CommandOutcome;
 use self::process::start;
 use crate::control::{self, Component};
@@ -57,19 +57,23 @@ Settings that are not specified keep their current values, unless --unset restor
 Flags override environment variables.
 
 A running daemon applies these without a restart: the list of hosts, --trusted-subnets, \
---publish-ports, --publish-addresses, --dns-ttl and --log-level.
+--publish-ports, --publish-addresses, --status-addr, --dns-ttl and --log-level.
 
 Launch waits a few seconds for those hosts and reports on each. It fails if a component (the mesh \
 listener, weaveDNS, the API proxy or the network `weave`) is not serving. It also fails if the host \
 joins nobody because of its password. Otherwise, a host that does not connect is a failure only \
 with --wait, because hosts can be launched in any order.";
 
+const UPGRADE_HELP: &str = "\
+The plugin keeps running during the download, and keeps its name and its settings. The new version \
+then installs itself as `weave launch` would, so it first checks what it would harm.";
+
 const STOP_HELP: &str = "\
 Containers keep running. Traffic within this host and traffic that uses VXLAN are not affected.
 
 Traffic that uses the tunnel is interrupted until the next `weave launch`, because the daemon \
-forwards it. Outside a swarm, or with a password, this includes all traffic between hosts, except within \
---trusted-subnets. To see which transport each host uses, run `weave status hosts`.
+forwards it. This includes all traffic between hosts, except within --trusted-subnets. \
+Clients are first moved to other replicas, which takes up to three seconds. To see which transport each host uses, run `weave status hosts`.
 
 weaveDNS and the API proxy stop as well.";
 
@@ -143,6 +147,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
             "connect",
             "remove",
             "password",
+            "upgrade",
         ],
     ),
     (
@@ -185,6 +190,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
 const WITH_JSON: &[&str] = &[
     "launch",
     "launch-router",
+    "upgrade",
     "stop",
     "setup",
     "reset",
@@ -227,6 +233,9 @@ enum Command {
     #[command(after_help = "For all options, run `weave launch --help`.")]
     #[command(after_long_help = format!("{LAUNCH_HELP}\n\n{EXIT_CODES}"))]
     Launch(launch::Launch),
+    /// Upgrade the plugin from a registry, and undo that if it fails
+    #[command(after_help = UPGRADE_HELP)]
+    Upgrade(upgrade::Upgrade),
     /// Stop the plugin; this interrupts encrypted and other tunnelled traffic
     #[command(alias = "stop-router", after_help = STOP_HELP)]
     Stop,
@@ -495,6 +504,7 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         // Managing the plugin through Docker.
         Command::Launch(command) => change(json, command.run(&paths, &client, None)),
         Command::LaunchRouter(command) => change(json, command.run(&paths, &client, Some(false))),
+        Command::Upgrade(command) => execute_with_code(command.run(json, &paths, &client)),
         Command::Stop => change(json, launch::stop(&paths, &client)),
         Command::Setup => change(json, launch::setup(&paths, &client)),
         Command::Reset(command) => change(json, command.run(&paths, &client)),
@@ -540,6 +550,11 @@ fn change(json: bool, command: impl Future<Output = Result<CommandOutcome, Comma
 
 /// Runs an async command to completion, prints its error if any, and returns the exit code.
 fn execute(command: impl Future<Output = Result<(), CommandError>>) -> u8 {
+    execute_with_code(async { command.await.map(|()| OK) })
+}
+
+/// Like [`execute`], for a command that chooses its exit code.
+fn execute_with_code(command: impl Future<Output = Result<u8, CommandError>>) -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -549,7 +564,7 @@ fn execute(command: impl Future<Output = Result<(), CommandError>>) -> u8 {
     };
 
     match result {
-        Ok(()) => OK,
+        Ok(code) => code,
         Err(error) => error.report(),
     }
 }

@@ -199,9 +199,9 @@ impl Executor {
             PolicyCommand::Violations => Ok(json!(self.daemon.policy.violation_warnings().await)),
             PolicyCommand::Survey => {
                 let names = self.daemon.mesh.status().nicknames();
-                Ok(json!(
-                    self.daemon.policy.survey(|peer| names.unique(peer)).await
-                ))
+                let mut survey = self.daemon.policy.survey(|peer| names.unique(peer)).await;
+                survey.swarm_services = self.daemon.workloads.services().names();
+                Ok(json!(survey))
             }
             PolicyCommand::Decide {
                 segment,

@@ -4,7 +4,7 @@
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weave_common::store::{Discard, Document, Store};
+use weave_common::store::{Discard, Document, Store, StoreError};
 use weave_common::task::run_blocking;
 use weave_config::LegacySocket;
 
@@ -14,7 +14,7 @@ use crate::control::{Component, ControlError};
 pub(super) const DOCUMENT: Document<StoredToggles, Discard> = Document::new("enabled-components")
     .holding(
         "its record of whether the drivers and the API proxy are enabled",
-        "repeat `weave launch`, and any `weave stop-plugin` or `weave stop-proxy`",
+        "repeat `weave launch`, with `--plugin` and `--proxy` if you use them",
     );
 
 /// The persisted switches. `None` means that the component has never been switched.
@@ -26,24 +26,36 @@ pub(super) struct StoredToggles {
 }
 
 impl StoredToggles {
-    /// Sets a switch as [`Toggles::switch`] describes, and returns its new state.
-    fn set(&mut self, component: Component, on: Option<bool>) -> bool {
-        let last = match component {
+    fn get_mut(&mut self, component: Component) -> &mut Option<bool> {
+        match component {
             Component::Plugin => &mut self.plugin,
             Component::Proxy => &mut self.proxy,
-        };
-        let on = on.or(*last).unwrap_or(true);
-        *last = Some(on);
-        on
+        }
     }
 }
 
-/// Returns the state that [`Toggles::switch`] would store, or `None` if it is stored already.
+/// Returns the stored state of a component, or `None` if it has never been switched.
+pub(crate) fn stored(store: &Store, component: Component) -> Option<bool> {
+    *DOCUMENT.load(store).get_mut(component)
+}
+
+/// Returns the state that [`Toggles::switch`] would store, or `None` if it would store nothing new.
 pub(crate) fn preview(store: &Store, component: Component, on: Option<bool>) -> Option<bool> {
+    on.filter(|on| stored(store, component) != Some(*on))
+}
+
+/// Stores the switches for a daemon that has not started yet.
+pub(crate) fn initialise(
+    store: &Store,
+    plugin: Option<bool>,
+    proxy: Option<bool>,
+) -> Result<(), StoreError> {
     let before = DOCUMENT.load(store);
-    let mut after = before;
-    let on = after.set(component, on);
-    (after != before).then_some(on)
+    let after = StoredToggles {
+        plugin: plugin.or(before.plugin),
+        proxy: proxy.or(before.proxy),
+    };
+    DOCUMENT.save(store, &after)
 }
 
 /// The current state of each component.
@@ -111,7 +123,7 @@ impl Toggles {
 
     /// Enables or disables a component, persists the change and returns the new state.
     ///
-    /// `None` keeps the stored state, and enables a component that has none.
+    /// `None` only returns the state.
     pub(crate) fn switch(
         &self,
         component: Component,
@@ -127,19 +139,22 @@ impl Toggles {
         on: Option<bool>,
     ) -> Result<bool, ControlError> {
         let mut current = self.stored.lock();
+        let switch = match component {
+            Component::Plugin => &self.plugin,
+            Component::Proxy => &self.proxy,
+        };
+        let Some(on) = on else {
+            return Ok(*switch.borrow());
+        };
 
         // The change is made to a copy, so that it has no effect unless it can be saved.
         let mut stored = *current;
-        let on = stored.set(component, on);
+        *stored.get_mut(component) = Some(on);
         DOCUMENT
             .save(&self.store, &stored)
             .map_err(|error| ControlError::Store(error.to_string()))?;
         *current = stored;
 
-        let switch = match component {
-            Component::Plugin => &self.plugin,
-            Component::Proxy => &self.proxy,
-        };
         // The proxy closes its connections whenever it is notified.
         switch.send_if_modified(|was_on| std::mem::replace(was_on, on) != on);
         if component == Component::Plugin {
@@ -161,12 +176,13 @@ mod tests {
         assert!(!on(&load(&[])));
         assert!(on(&load(&[LegacySocket::Weave])));
         assert!(load(&[]).switch(Component::Plugin, Some(true)).unwrap());
-        assert!(load(&[]).switch(Component::Proxy, None).unwrap());
+        assert!(!load(&[]).switch(Component::Proxy, None).unwrap());
+        assert!(load(&[]).switch(Component::Proxy, Some(true)).unwrap());
         let toggles = load(&[]);
         assert!(on(&toggles) && *toggles.proxy().borrow());
         assert!(*toggles.network().borrow());
         let proxy = toggles.proxy();
-        assert!(toggles.switch(Component::Proxy, None).unwrap());
+        assert!(toggles.switch(Component::Proxy, Some(true)).unwrap());
         assert!(!proxy.has_changed().unwrap());
         toggles.set_leaving(true);
         assert!(on(&toggles) && !*toggles.network().borrow());

@@ -7,6 +7,7 @@
 mod adapters;
 mod context;
 mod dns;
+mod drain;
 pub(crate) mod failed_start;
 mod first_start;
 mod held_sockets;
@@ -21,17 +22,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info, warn};
 use weave_attach::Attachments;
 use weave_catalog::Catalog;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
 use weave_common::task::{blocking, run_blocking};
-use weave_common::warnings::{Code, Warning};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_config::LoadedSettings;
 use weave_datapath::{DatapathConfig, HostDatapath, namespace_pin};
 use weave_dns::Dns;
@@ -61,14 +63,14 @@ use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
 use crate::password::{Import, Sources, rotation};
 use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
-use crate::status::{Collector, UnlaunchedPlugin, http};
+use crate::status::{Collector, UnlaunchedPlugin, http, scrape};
 use crate::subsystems::Subsystems;
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
 const DEFAULT_MTU: u16 = 1500;
 
 /// Time allowed for a graceful shutdown. Docker kills a plugin after ten seconds.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long the sockets of the previous daemon wait for their users, once all subsystems exist.
 /// Sockets in containers are taken last, and their queries have timed out by then.
@@ -150,6 +152,10 @@ pub(crate) async fn run(
     let result = wait_for_exit(&context, &daemon, terminate, interrupt).await;
 
     info!("the daemon is shutting down");
+    let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+    if result.is_ok() {
+        drain::run(&daemon).await;
+    }
     fd_store::freeze();
     tokio::join!(daemon.catalog.drain(), service_reporter.stop());
     drop(close_sockets);
@@ -157,7 +163,7 @@ pub(crate) async fn run(
     if let Some(interceptor) = &daemon.interceptor {
         interceptor.renew_leases();
     }
-    let stopped = timeout(SHUTDOWN_TIMEOUT, shut_down(&daemon, &mut tasks)).await;
+    let stopped = timeout_at(deadline, shut_down(&daemon, &mut tasks)).await;
     if stopped.is_err() {
         warn!("shutdown timed out waiting for the kernel or the disk; exiting anyway");
     }
@@ -271,6 +277,8 @@ async fn build(
         files.clone(),
         &context.store,
     );
+    let policies = workloads.services().clone();
+    tasks.spawn(policies.run(context.docker.clone(), mesh.clone()));
     let mounts = Mounts::start(context.paths.run(), networks.joined());
     let services = start_services(&mesh, &networks, mounts.clone());
     let fixed_owners = start_fixed_owners(context, &mesh, tasks);
@@ -571,9 +579,10 @@ fn serve_status(
     let status = Arc::new(Collector {
         daemon: Arc::clone(daemon),
         caches: Default::default(),
-        unlaunched: UnlaunchedPlugin::detect(daemon, tasks),
+        unlaunched: UnlaunchedPlugin::start(daemon, tasks),
     });
     tasks.spawn(Arc::clone(&status).share_warnings(context.store.clone()));
+    tasks.spawn(scrape::run(Arc::clone(&status)));
 
     let is_supervised = context.plugin.is_some();
     let executor = Executor {
@@ -598,9 +607,42 @@ fn serve_status(
     let path = context.paths.control_socket();
     tasks.spawn(socket::serve(path, Arc::new(executor), warnings.clone()));
 
-    if let Some(address) = context.settings.status_addr {
-        let names = context.settings.status_names.clone();
-        tasks.spawn(http::serve(address, names, status, warnings.clone()));
+    tasks.spawn(follow_status_address(
+        daemon.loaded.subscribe(),
+        status,
+        warnings.clone(),
+    ));
+}
+
+/// Runs the status server at the address in the current settings.
+async fn follow_status_address(
+    mut loaded: watch::Receiver<LoadedSettings>,
+    status: Arc<Collector>,
+    warnings: Warnings,
+) {
+    let failure = warnings.source("status address");
+    loop {
+        let (address, names) = {
+            let settings = &loaded.borrow_and_update().settings;
+            (settings.status_addr, settings.status_names.clone())
+        };
+        let serve = async {
+            failure.clear();
+            match address {
+                Some(address) => {
+                    http::serve(address, names, Arc::clone(&status), failure.clone()).await
+                }
+                None => std::future::pending().await,
+            }
+        };
+
+        let changed = loaded.wait_for(|now| now.settings.status_addr != address);
+        tokio::select! {
+            () = serve => {}
+            is_open = changed.map(|result| result.is_ok()) => if !is_open {
+                return;
+            },
+        }
     }
 }
 
@@ -704,6 +746,7 @@ fn start_policy(
         me: mesh.id(),
         networks: networks.clone(),
         namespace: datapath.namespace().ok().cloned(),
+        run_dir: context.paths.run(),
         store: context.runtime_store.clone(),
         usage: Box::new(move || egress.usage()),
         images: Box::new(images),

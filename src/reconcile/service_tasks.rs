@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 use weave_attach::AttachedEndpoints;
-use weave_common::swarm::ServiceId;
+use weave_common::swarm::{SWARM_SERVICE_ID, ServiceId};
 use weave_common::types::EndpointId;
 use weave_network::Networks;
 use weave_services::{Backend, Services};
 
 use crate::locals::Local;
 
-/// The labels in which swarm records a task's service ID and node ID.
-const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+/// The label in which swarm records a task's node ID.
 const NODE_LABEL: &str = "com.docker.swarm.node.id";
 
 /// Returns the running tasks by endpoint ID, with one entry for each of a task's endpoints.
@@ -23,7 +22,7 @@ pub(super) fn tasks<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<End
         container, stage, ..
     } in locals.filter(|one| one.container.is_task())
     {
-        let Some(service) = container.labels.any(SERVICE_LABEL) else {
+        let Some(service) = container.labels.any(SWARM_SERVICE_ID) else {
             continue;
         };
         let node = container.labels.any(NODE_LABEL).unwrap_or_default();
@@ -101,13 +100,13 @@ mod tests {
             )
         };
         let containers = [
-            container("a", SERVICE_LABEL, "Up 2 seconds"),
-            container("b", SERVICE_LABEL, "Up 2 seconds (healthy)"),
-            container("c", SERVICE_LABEL, "Up 2 seconds (health: starting)"),
-            container("d", SERVICE_LABEL, "Up 2 seconds (unhealthy)"),
-            container("e", SERVICE_LABEL, "Up 2 seconds"),
+            container("a", SWARM_SERVICE_ID, "Up 2 seconds"),
+            container("b", SWARM_SERVICE_ID, "Up 2 seconds (healthy)"),
+            container("c", SWARM_SERVICE_ID, "Up 2 seconds (health: starting)"),
+            container("d", SWARM_SERVICE_ID, "Up 2 seconds (unhealthy)"),
+            container("e", SWARM_SERVICE_ID, "Up 2 seconds"),
             container("f", "other", "Up 2 seconds"),
-            container("g", SERVICE_LABEL, "Up 2 seconds").replace("web.site.3.", "copy"),
+            container("g", SWARM_SERVICE_ID, "Up 2 seconds").replace("web.site.3.", "copy"),
         ];
         let mut containers = Containers::of_list(&format!("[{}]", containers.join(",")));
         containers.kill("e", 15);
@@ -115,6 +114,7 @@ mod tests {
             container: container.clone(),
             stage: containers.stage(container),
             labels: None,
+            service: None,
             endpoints: BTreeMap::new(),
         }));
         let tasks = tasks(locals.iter());

@@ -30,11 +30,11 @@ use weave_tunnel::TunnelStatus;
 
 use super::cache::StatusCache;
 use super::outage_log::OutageLog;
-use super::plugin_commands::{self, UnlaunchedPlugin};
 use super::render::Section;
 use super::report::{MissingFeature, Namesake, NetworkReport, Report, ScopeReport, SegmentReport};
 use super::service_faults::misled_clients;
 use super::source::ReportSource;
+use super::unlaunched::UnlaunchedPlugin;
 use super::{all_warnings, egress, own_warnings, transports, vip_conflicts};
 use crate::subsystems::Subsystems;
 
@@ -54,7 +54,7 @@ type NetworkNames = BTreeMap<NetworkId, String>;
 pub(crate) struct Collector {
     pub(crate) daemon: Arc<Subsystems>,
     pub(crate) caches: StatusCaches,
-    pub(crate) unlaunched: Option<UnlaunchedPlugin>,
+    pub(crate) unlaunched: UnlaunchedPlugin,
 }
 
 /// Status caches for the subsystems that query the kernel and can therefore be slow.
@@ -260,7 +260,7 @@ impl Collector {
             ports: Vec::new(),
             catalog: self.daemon.catalog.status(wanted.has(Section::Catalog)),
             health: HealthStatus::default(),
-            unlaunched_plugin: self.unlaunched.as_ref().map(UnlaunchedPlugin::reference),
+            unlaunched_plugin: self.unlaunched.reference(&self.daemon),
             swarm_has_default_network: *self.daemon.default_name.borrow() == NameInSwarm::Taken,
         };
         report
@@ -268,7 +268,6 @@ impl Collector {
             .extend(own_warnings::of_sections(&report));
         report.own_warnings.extend(self.dns_warning(&report));
         report.own_warnings = summarise(report.own_warnings);
-        plugin_commands::reword(&mut report);
 
         if wanted.has_any(&[Section::Ports, Section::Health]) {
             report.ports = self.daemon.gateways.status();
@@ -286,7 +285,6 @@ impl Collector {
     fn add_health(&self, report: &mut Report) {
         report.health = self.health_status(report);
         report.warnings = all_warnings::list(report);
-        plugin_commands::reword(report);
     }
 
     fn health_status(&self, report: &Report) -> HealthStatus {

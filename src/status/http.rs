@@ -10,14 +10,14 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::Deserialize;
 use thiserror::Error;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use warp::Filter;
 use warp::http::StatusCode;
 use warp::reject::{InvalidQuery, MethodNotAllowed, Reject, Rejection};
 use weave_common::task::run_blocking;
 use weave_common::throttle::Throttle;
 use weave_common::types::DnsName;
-use weave_common::warnings::{Code, Warning, Warnings};
+use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_linux::tcp;
 
 use super::render::{self, Section, Style};
@@ -28,28 +28,33 @@ use crate::guides;
 /// Timeout for building the response to a request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long the supervisor may take to close its copy of the listener for the previous address.
+const RELEASE_TIME: Duration = Duration::from_secs(1);
+
 /// The status page, which polls `/report`.
 const PAGE: &str = include_str!("page.html");
 
 /// Serves the status page, `/status`, `/report`, `/metrics` and `/healthz` until the future is
-/// dropped. If binding fails, sets a warning and retries.
+/// dropped. If binding fails, sets `failure` and retries.
 ///
 /// Requests may use one of `names`, besides an IP address, `localhost` and the hostname.
 pub(crate) async fn serve(
     address: SocketAddr,
     names: Vec<DnsName>,
     source: Arc<impl ReportSource>,
-    warnings: Warnings,
+    failure: WarningSource,
 ) {
-    let failure = warnings.source("status address");
+    let started = Instant::now();
     let listener = loop {
         match tcp::listen("status", address) {
             Ok(listener) => break listener,
+            Err(_) if started.elapsed() < RELEASE_TIME => sleep(RELEASE_TIME / 20).await,
             Err(error) => {
                 let message = format!("the status server failed to listen on {address}: {error}");
-                let remedy = "free the address or set WEAVE_STATUS_ADDR; the daemon keeps retrying";
+                let remedy = "free the address, or choose another with `weave launch --status-addr`; the \
+                              daemon keeps retrying";
                 failure.set(Warning::new(Code::LISTEN_FAILED, message, remedy));
-                tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
+                sleep(serve::BIND_RETRY_DELAY).await;
             }
         }
     };
@@ -314,6 +319,8 @@ fn internal_error(error: impl Display) -> HttpResponse {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::warnings::Warnings;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use warp::http::Request;
@@ -330,7 +337,7 @@ mod tests {
             address,
             Vec::new(),
             Arc::new(source),
-            Warnings::default(),
+            Warnings::default().source(""),
         ));
         address
     }
@@ -494,7 +501,7 @@ mod tests {
             address,
             Vec::new(),
             Arc::new(Fake::default()),
-            warnings.clone(),
+            warnings.source("status address"),
         ));
         while warnings.all().is_empty() {
             tokio::task::yield_now().await;

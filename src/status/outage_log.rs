@@ -4,6 +4,7 @@
 //! the daemon, so the next one inherits those that have not ended.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,9 @@ use weave_common::warnings::Warning;
 
 use super::all_warnings;
 use super::report::Report;
+
+/// Where `make install` and the Debian package put the command.
+const INSTALLED_COMMANDS: [&str; 2] = ["/usr/local/bin/weave", "/usr/bin/weave"];
 
 /// How long an outage must be absent to have ended. One that skips a check is still the same.
 const END_DELAY: Duration = Duration::from_secs(6);
@@ -83,12 +87,14 @@ impl OutageLog {
         self.revision = Some(revision);
         complete(report);
 
-        // Without `weave launch`, the command is unlikely to be in the operator's PATH.
-        let text = |warning: &Warning| match report.unlaunched_plugin {
-            Some(_) => warning
-                .to_string()
-                .replace("`weave ", &format!("`{COMMAND} ")),
-            None => warning.to_string(),
+        // On a host that has only the plugin, the command is not in the operator's PATH.
+        let is_installed = INSTALLED_COMMANDS
+            .iter()
+            .any(|path| Path::new(path).exists());
+        let command = if is_installed { "weave" } else { COMMAND };
+        let text = |warning: &Warning| {
+            let text = warning.to_string();
+            text.replace("`weave ", &format!("`{command} "))
         };
         for entry in self.ongoing.update(&report.warnings, Instant::now()) {
             match entry {

@@ -105,3 +105,13 @@ pub(crate) async fn serve(
     let limits = Limits { throttle, ..LIMITS };
     http_server::serve(listener, routes, Some(limits), &GracefulShutdown::new()).await
 }
+
+/// Like [`serve`], for a monitoring system that keeps one connection for each host of the mesh.
+pub(crate) async fn serve_many(listener: impl Listener, routes: Routes, throttle: Throttle) -> ! {
+    let limits = Limits {
+        connections: 2048,
+        throttle: Some(throttle),
+        ..LIMITS
+    };
+    http_server::serve(listener, routes, Some(limits), &GracefulShutdown::new()).await
+}

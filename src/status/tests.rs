@@ -395,7 +395,7 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
         address,
         Vec::new(),
         fake.clone(),
-        Warnings::default(),
+        Warnings::default().source(""),
     ));
     let mut backgrounds = BTreeSet::new();
     for scheme in ["light", "dark"] {

@@ -321,3 +321,37 @@ fn a_host_is_forgotten_only_if_it_stops_while_it_is_leaving() {
         assert_eq!(count_forgetting(&scenario.sim), expected, "seed {seed}");
     }
 }
+
+#[test]
+fn an_announced_stop_steers_clients_away_but_ends_no_connection() {
+    for seed in 0..scaled(300) {
+        let mut scenario = Scenario::new(seed);
+        let subject = scenario.subject;
+
+        // `Overdue` and anything worse would reset connections.
+        let is_harmless = |kind, _, presence| {
+            assert!(presence <= Presence::Suspected, "seed {seed}: {kind:?}");
+        };
+        let now = scenario.sim.now;
+        scenario.sim.nodes[subject].state.announce_stop(now);
+        scenario.sim.drain(subject);
+        scenario.run(ms(2500), is_harmless);
+
+        for observer in &scenario.observers {
+            for (kind, (_, presence)) in &observer.records {
+                let is_replica = [Kind::NAME, Kind::BACKEND, Kind::GATEWAY].contains(kind);
+                let is_avoided = *presence == Presence::Suspected;
+                assert_eq!(is_avoided, is_replica, "seed {seed}: {kind:?}");
+            }
+        }
+
+        scenario.stop(false);
+        scenario.run(ms(300), is_harmless);
+        scenario.restart();
+        for kind in KINDS {
+            scenario.publish(kind, true);
+        }
+        scenario.run(ms(20_000), is_harmless);
+        assert_eq!(scenario.presences(), [Presence::Reachable].into());
+    }
+}

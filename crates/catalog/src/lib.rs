@@ -12,6 +12,7 @@ mod api;
 #[cfg(test)]
 mod golden;
 mod listing;
+mod metrics;
 mod prefixes;
 mod publication;
 mod record;
@@ -24,6 +25,7 @@ mod table;
 mod testing;
 
 pub use self::listing::{Clash, Listed, Listing};
+pub use self::metrics::{MetricsSource, MetricsTarget};
 pub use self::prefixes::{CATALOG, Prefixes};
 pub use self::publication::{Network, Publication, Withheld, select_labels};
 pub use self::record::{Entry, Health, Port};

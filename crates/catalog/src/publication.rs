@@ -144,6 +144,11 @@ impl Publication {
         Ok(())
     }
 
+    /// Returns whether any network has a catalog.
+    pub fn has_networks(&self) -> bool {
+        !self.networks.is_empty()
+    }
+
     /// Returns the entry of the container that has `endpoint` on `network`.
     pub fn get(&self, network: &NetworkId, endpoint: &EndpointId) -> Option<&Entry> {
         self.entries.get(&key(network, endpoint))

@@ -21,6 +21,7 @@ use weave_network::record::EndpointRecord;
 use weave_network::{EndpointPorts, Stores};
 
 use crate::listing::Listing;
+use crate::metrics::{Metrics, MetricsSource};
 use crate::publication::{Network, Publication};
 use crate::seniority::Seniority;
 use crate::socket::Socket;
@@ -43,7 +44,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before opening a socket again, and between checks that it is still in place.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Time allowed for [`Catalog::drain`]. The rest of a shutdown may take six seconds, and Docker kills
+/// Time allowed for [`Catalog::drain`]. The whole shutdown may take eight seconds, and Docker kills
 /// a plugin after ten.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -71,6 +72,7 @@ pub struct Catalog {
     publication: watch::Sender<Option<Arc<Publication>>>,
     /// The sockets by the name of their network.
     sockets: Arc<Mutex<BTreeMap<String, Socket>>>,
+    metrics: Metrics,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -106,6 +108,7 @@ impl Catalog {
         let catalog = Self {
             publication: watch::Sender::new(previous.cloned().map(Arc::new)),
             sockets: Arc::default(),
+            metrics: Metrics::default(),
         };
 
         let worker = Worker {
@@ -133,6 +136,11 @@ impl Catalog {
             *current = Some(Arc::new(publication));
             is_new
         });
+    }
+
+    /// Lists the daemons of all hosts for the clients that ask for their metrics.
+    pub fn offer_metrics(&self, source: MetricsSource) {
+        self.metrics.0.get_or_init(|| source);
     }
 
     /// Lets the clients finish their current reload. Call this before the daemon shuts down.
@@ -337,7 +345,7 @@ impl Worker {
             if sockets.contains_key(name) {
                 continue;
             }
-            match Socket::open(&self.deps.directory, name) {
+            match Socket::open(&self.deps.directory, name, self.catalog.metrics.clone()) {
                 Ok(socket) => drop(sockets.insert(name.clone(), socket)),
                 Err(error) => {
                     let message = format!("cannot serve the catalog of network {name:?}: {error}");

@@ -22,6 +22,7 @@ use weave_linux::fd_store;
 
 use crate::api::Api;
 use crate::listing::Listing;
+use crate::metrics::Metrics;
 use crate::record::is_valid_name;
 
 /// The name of the socket in its network's directory.
@@ -57,7 +58,7 @@ pub(crate) struct Socket {
 
 impl Socket {
     /// Serves the socket of `network` below `root`, which is the previous daemon's if possible.
-    pub(crate) fn open(root: &Path, network: &str) -> io::Result<Self> {
+    pub(crate) fn open(root: &Path, network: &str, metrics: Metrics) -> io::Result<Self> {
         if !is_valid_name(network) || network.len() > MAX_NAME_LEN {
             return Err(io::Error::other(
                 "its name is not 1 to 128 letters, digits, '_', '.' and '-'",
@@ -91,7 +92,7 @@ impl Socket {
         let listener = tokio::net::UnixListener::from_std(listener)?;
 
         let (listing, listings) = watch::channel(None);
-        let api = Api::new(listings);
+        let api = Api::new(listings, metrics);
         let routes = api.routes();
         let throttle = Some(Throttle::new(format!("the catalog of network {network}")));
         let limits = Limits { throttle, ..LIMITS };
@@ -172,7 +173,10 @@ mod tests {
     async fn a_name_cannot_leave_the_directory() {
         let root = tempfile::tempdir().unwrap();
         for name in ["", "..", ".new", "../x", "a/b", "/x", &"a".repeat(129)] {
-            assert!(Socket::open(root.path(), name).is_err(), "{name}");
+            assert!(
+                Socket::open(root.path(), name, Metrics::default()).is_err(),
+                "{name}"
+            );
         }
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
     }
@@ -184,11 +188,13 @@ mod tests {
         fs::write(&victim, "data").unwrap();
         let mode = fs::metadata(&victim).unwrap().mode();
 
-        Socket::open(root.path(), "web").unwrap().remove();
+        Socket::open(root.path(), "web", Metrics::default())
+            .unwrap()
+            .remove();
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
         symlink(&victim, directory.join(SOCKET_NAME)).unwrap();
 
-        let socket = Socket::open(root.path(), "web").unwrap();
+        let socket = Socket::open(root.path(), "web", Metrics::default()).unwrap();
         let file = fs::symlink_metadata(&socket.path).unwrap();
         assert!(file.file_type().is_socket());
         assert_eq!(file.mode() & 0o777, 0o600);
@@ -201,6 +207,10 @@ mod tests {
 
         fs::remove_file(&socket.path).unwrap();
         fs::create_dir_all(socket.path.join("filled")).unwrap();
-        assert!(Socket::open(root.path(), "web").unwrap().is_in_place());
+        assert!(
+            Socket::open(root.path(), "web", Metrics::default())
+                .unwrap()
+                .is_in_place()
+        );
     }
 }

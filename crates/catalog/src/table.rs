@@ -158,9 +158,11 @@ impl Table {
             if catalog.presence == Presence::Failed && !self.stopped.contains(&host) {
                 continue;
             }
-            // The containers of a stopped host may still serve, unlike those of a blocked one.
+            // The containers of a stopped host may still serve, unlike those of a blocked one. They
+            // do not if its traffic is encrypted, so other replicas are preferred at once.
             let presence = match catalog.presence {
                 Presence::Failed => Presence::Overdue,
+                other if self.stopped.contains(&host) => other.max(Presence::Suspected),
                 other => other,
             };
             presences.insert(host, presence);

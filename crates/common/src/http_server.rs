@@ -44,6 +44,10 @@ pub struct Limits {
     pub throttle: Option<Throttle>,
 }
 
+/// The ID of the process that has connected to a Unix socket. It is an extension of each request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClientProcess(pub i32);
+
 /// A listening socket.
 pub trait Listener: Send + 'static {
     /// An accepted connection.
@@ -51,6 +55,11 @@ pub trait Listener: Send + 'static {
 
     /// Accepts the next connection, and returns it with the client's IP address if there is one.
     fn accept(&self) -> impl Future<Output = io::Result<(Self::Stream, Option<IpAddr>)>> + Send;
+
+    /// Returns the client's process, if the kind of socket tells it.
+    fn process(_stream: &Self::Stream) -> Option<ClientProcess> {
+        None
+    }
 }
 
 impl Listener for TcpListener {
@@ -68,11 +77,15 @@ impl Listener for UnixListener {
     async fn accept(&self) -> io::Result<(UnixStream, Option<IpAddr>)> {
         self.accept().await.map(|(stream, _)| (stream, None))
     }
+
+    fn process(stream: &UnixStream) -> Option<ClientProcess> {
+        stream.peer_cred().ok()?.pid().map(ClientProcess)
+    }
 }
 
 /// Serves connections until the future is dropped. Use `graceful` to drain in-flight requests.
-pub async fn serve<R: Reply + 'static>(
-    listener: impl Listener,
+pub async fn serve<L: Listener, R: Reply + 'static>(
+    listener: L,
     routes: BoxedFilter<(R,)>,
     limits: Option<Limits>,
     graceful: &GracefulShutdown,
@@ -110,7 +123,11 @@ pub async fn serve<R: Reply + 'static>(
 
         let service = TowerToHyperService::new(warp::service(routes.clone()));
         let is_throttled = throttle.is_some();
-        let service = service_fn(move |request| {
+        let process = L::process(&stream);
+        let service = service_fn(move |mut request: Request<_>| {
+            if let Some(process) = process {
+                request.extensions_mut().insert(process);
+            }
             let response = service.call(with_path(request));
             async move {
                 // hyper would otherwise serve many pipelined requests in one turn.

@@ -9,6 +9,9 @@ use super::types::NetworkId;
 /// The label that Docker gives the containers of swarm tasks.
 pub const SWARM_TASK: &str = "com.docker.swarm.task.id";
 
+/// The label with the ID of a task's service.
+pub const SWARM_SERVICE_ID: &str = "com.docker.swarm.service.id";
+
 /// Swarm's identifier of a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ServiceId(pub String);

@@ -18,8 +18,8 @@ use super::values::{
 };
 use super::{AllocationInit, ControlPort, LogFilter, ProxyAddress, Source};
 
-/// The defaults of `weave launch` and `weave daemon`. These settings are unset in a plugin that was
-/// installed with `docker plugin install`.
+/// The defaults of the first `weave launch`, and of `weave daemon`. These settings are unset in a
+/// plugin that was installed with `docker plugin install`.
 pub const LAUNCH_DEFAULTS: [(&str, &str); 3] = [
     ("WEAVE_DNS", "auto"),
     ("WEAVE_LEGACY_SOCKETS", "true"),
@@ -27,11 +27,12 @@ pub const LAUNCH_DEFAULTS: [(&str, &str); 3] = [
 ];
 
 /// Settings that a running daemon can change. It also reads its password file again.
-pub const RELOADABLE: [&str; 6] = [
+pub const RELOADABLE: [&str; 7] = [
     "WEAVE_PEERS",
     "WEAVE_TRUSTED_SUBNETS",
     "WEAVE_PUBLISH_PORTS",
     "WEAVE_PUBLISH_ADDRESSES",
+    "WEAVE_STATUS_ADDR",
     "WEAVE_DNS_TTL",
     "LOG_LEVEL",
 ];

@@ -18,7 +18,7 @@ pub mod engine;
 pub mod json;
 pub mod mirror;
 pub mod ports;
-pub mod protobuf;
+mod protobuf;
 pub mod runtime;
 pub mod task_store;
 #[cfg(any(test, feature = "test-utils"))]

@@ -5,7 +5,7 @@ const LENGTH_DELIMITED: u64 = 2;
 
 /// A field of a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Field<'a> {
+pub(crate) struct Field<'a> {
     /// The field's number.
     pub number: u64,
     /// The value of an integer, and otherwise the length of `bytes`.
@@ -16,7 +16,7 @@ pub struct Field<'a> {
 
 impl<'a> Field<'a> {
     /// Takes a field from the start of `bytes`. Returns `None` if there is no valid one.
-    pub fn take(bytes: &mut &'a [u8]) -> Option<Self> {
+    pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Self> {
         let tag = take_varint(bytes)?;
         let integer = take_varint(bytes)?;
         let length = match tag & 7 {
@@ -32,7 +32,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the value of a string.
-    pub fn text(self) -> String {
+    pub(crate) fn text(self) -> String {
         String::from_utf8_lossy(self.bytes).into_owned()
     }
 }

@@ -8,6 +8,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
+use weave_common::labels::LabelMap;
+
 use crate::bolt::{Snapshot, unknown_format};
 use crate::engine::parse_address;
 use crate::protobuf::{Field, field, fields};
@@ -22,6 +24,7 @@ const SERVICE_ANNOTATIONS: u64 = 8;
 const DESIRED_STATE: u64 = 10;
 const NETWORKS: u64 = 11;
 const ENDPOINT: u64 = 12;
+const SPEC_VERSION: u64 = 14;
 
 /// The first of the desired states in which a task is stopped (swarmkit, `api/types.proto`).
 const SHUTDOWN: u64 = 640;
@@ -36,6 +39,10 @@ pub struct Task {
     pub service_id: String,
     /// The name of its service.
     pub service: String,
+    /// The labels that its service had when the task was created.
+    pub service_labels: LabelMap,
+    /// The Raft index that its service had before it got the configuration of this task.
+    pub spec_version: u64,
     /// Whether swarm wants it to stop. Docker then takes it out of its own names and load
     /// balancers, and sends the stop signal two seconds later (moby, `controller.Shutdown`).
     pub is_withdrawn: bool,
@@ -53,7 +60,10 @@ pub struct ServiceOnNetwork {
 }
 
 /// Reads the database at `path`. Without one, there are no tasks. This blocks.
-pub(crate) fn read(path: &Path) -> io::Result<Tasks> {
+///
+/// # Errors
+/// Fails if the database is unreadable, has an unknown format, or keeps changing.
+pub fn read(path: &Path) -> io::Result<Tasks> {
     match Snapshot::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Tasks::new()),
         snapshot => decode(&snapshot?).ok_or_else(unknown_format),
@@ -95,9 +105,15 @@ fn parse(task: &[u8]) -> Task {
         }
     }
 
+    // `Annotations` have the name in field 1, and pairs of a key and a value in field 2.
+    let annotations = field(task, SERVICE_ANNOTATIONS).bytes;
+    let pair = |label: Field<'_>| (field(label.bytes, 1).text(), field(label.bytes, 2).text());
+
     Task {
         service_id: field(task, SERVICE_ID).text(),
-        service: field(field(task, SERVICE_ANNOTATIONS).bytes, 1).text(),
+        service: field(annotations, 1).text(),
+        service_labels: fields(annotations, 2).map(pair).collect(),
+        spec_version: field(field(task, SPEC_VERSION).bytes, 1).integer,
         is_withdrawn: field(task, DESIRED_STATE).integer >= SHUTDOWN,
         networks,
     }

@@ -18,6 +18,7 @@ use tracing::debug;
 use weave_common::labels::{ContainerLabels, OVERSIZED};
 use weave_common::paths::Paths;
 use weave_common::store::Store;
+use weave_common::swarm::SWARM_TASK;
 use weave_common::task::blocking;
 use weave_docker::abridge;
 use weave_docker::container_config::{CONFIG, ContainerConfig, State};
@@ -56,6 +57,8 @@ pub(super) struct Mentions {
     pub egress: bool,
     /// A key that is meant for Weave Net, but has no effect on a container.
     pub mistake: bool,
+    /// The label of a swarm task, whose service may have labels of ours.
+    pub task: bool,
 }
 
 impl Mentions {
@@ -65,7 +68,13 @@ impl Mentions {
         gateway: true,
         egress: true,
         mistake: true,
+        task: true,
     };
+
+    /// Returns whether any label is meant for Weave Net.
+    pub(super) fn has_ours(self) -> bool {
+        self.policy || self.gateway || self.egress || self.mistake
+    }
 
     fn of(labels: &ContainerLabels) -> Self {
         if labels.has(OVERSIZED) {
@@ -77,6 +86,7 @@ impl Mentions {
             gateway: GATEWAY_LABELS.iter().any(|key| labels.has(key)),
             egress: labels.has(EGRESS),
             mistake: keys::check(Place::ContainerLabel, labels.keys()).is_err(),
+            task: labels.has(SWARM_TASK),
         }
     }
 }
@@ -274,6 +284,7 @@ impl ContainerFiles {
             gateway: all.gateway || one.gateway,
             egress: all.egress || one.egress,
             mistake: all.mistake || one.mistake,
+            task: all.task || one.task,
         }))
     }
 }

@@ -200,7 +200,7 @@ mod tests {
             for place in *places {
                 assert_eq!(hint(*place, key), None);
             }
-            let hint = hint(Place::ServiceLabel, key).unwrap();
+            let hint = hint(Place::NetworkLabel, key).unwrap();
             assert!(hint.starts_with(&format!("set {key} on ")), "{hint}");
         }
     }

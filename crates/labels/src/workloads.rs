@@ -19,17 +19,19 @@ use tokio::time::timeout;
 use weave_common::labels::keys::{KEYS, Place};
 use weave_common::labels::{ContainerLabels, OVERSIZED};
 use weave_common::store::Store;
+use weave_common::swarm::{SWARM_SERVICE_ID, SWARM_TASK};
 use weave_common::task::blocking;
 use weave_common::types::{EndpointId, NetworkId};
 use weave_docker::engine::{ContainerImage, Engine, EngineError, dockerd};
 use weave_docker::mirror::{Container, Containers};
+use weave_docker::task_store::{self, TASK_DATABASE, Task, Tasks};
 use weave_gateway::{LabelError, Request, has_gateway_label};
 use weave_policy::{EGRESS, ExtraHost, Identity, Workload};
 
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::images::Images;
 use super::keys::{check_container, unknown};
-use super::service_labels::{MislabelledTasks, ServiceLabelError};
+use super::service_labels::{self, Assigned, ServiceLabelError, ServicePolicies};
 use super::unstarted_tasks::{UnstartedTask, UnstartedTasks};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
@@ -54,6 +56,7 @@ pub struct Workloads {
     images: Arc<Images>,
     joins: broadcast::Sender<PathBuf>,
     unstarted: Arc<UnstartedTasks>,
+    services: ServicePolicies,
 }
 
 /// A joining container's identity and parsed labels.
@@ -91,7 +94,7 @@ pub fn depends_on_image(labels: &ContainerLabels) -> bool {
 
 impl Workloads {
     /// Creates a handle. `is_connected` reports whether the Engine's API is up, and `store`
-    /// contains the labels of images.
+    /// contains the labels of images and services.
     pub fn new(
         engine: Engine,
         is_connected: watch::Receiver<bool>,
@@ -105,6 +108,7 @@ impl Workloads {
             files,
             joins: broadcast::Sender::new(JOIN_BACKLOG),
             unstarted: Arc::default(),
+            services: ServicePolicies::load(store),
         }
     }
 
@@ -168,31 +172,67 @@ impl Workloads {
         &self.files
     }
 
-    /// Checks the labels of the service to which the container in `sandbox` belongs, if any.
+    /// Returns the policies of the swarm's services.
+    pub fn services(&self) -> &ServicePolicies {
+        &self.services
+    }
+
+    /// Returns what the container in `sandbox` gets from its service, if it is a task.
     ///
     /// # Errors
-    /// Fails if one of our labels is on the service instead of its containers, or may be.
-    pub async fn check_service(&self, sandbox: &Path) -> Result<(), ServiceLabelError> {
-        let files = self.files.clone();
-        let sandbox = sandbox.to_owned();
+    /// Fails if the service has a key of ours that belongs on its containers, or if its labels are
+    /// unknown.
+    pub async fn of_service_in(&self, sandbox: &Path) -> Result<Assigned, ServiceLabelError> {
+        let (this, sandbox) = (self.clone(), sandbox.to_owned());
         blocking(move || {
-            let root = files.root();
-            let tasks = MislabelledTasks::read(&root)?;
-            if tasks.is_empty() {
-                return Ok(());
+            let root = this.files.root();
+            let tasks = task_store::read(&root.join(TASK_DATABASE));
+
+            // Finding the container costs more than ruling out that it matters.
+            let may_matter = match &tasks {
+                Ok(tasks) if !tasks.is_empty() => tasks.values().any(|one| this.has_labels(one)),
+                _ => matches!(this.files.scan(&root), Ok(Some(all)) if all.task),
+            };
+            if !may_matter {
+                return Ok(Assigned::default());
             }
-            tasks.check(&StoredContainer::of_sandbox(&root, &sandbox)?.labels)
+
+            let container = StoredContainer::of_sandbox(&root, &sandbox)?;
+            this.assigned(&container.name, &container.labels, tasks)
         })
         .await
     }
 
-    /// Returns the tasks whose service has one of our labels.
-    ///
-    /// # Errors
-    /// Fails if swarm's database cannot be read.
-    pub async fn mislabelled_tasks(&self) -> io::Result<MislabelledTasks> {
-        let files = self.files.clone();
-        blocking(move || MislabelledTasks::read(&files.root())).await
+    /// Returns whether a task's service has a key of ours, or has had one.
+    fn has_labels(&self, task: &Task) -> bool {
+        self.services.concerns(task)
+            || !unknown(Place::ServiceLabel, task.service_labels.keys()).is_empty()
+    }
+
+    fn assigned(
+        &self,
+        name: &str,
+        labels: &ContainerLabels,
+        tasks: io::Result<Tasks>,
+    ) -> Result<Assigned, ServiceLabelError> {
+        let Some(id) = labels.any(SWARM_TASK).filter(|_| labels.is_task(name)) else {
+            return Ok(Assigned::default());
+        };
+
+        let task = tasks.as_ref().ok().and_then(|tasks| tasks.get(id));
+        if let Some(task) = task
+            && let Err(key) = service_labels::check_keys(&task.service_labels, |k| labels.any(k))
+        {
+            let service = task.service.clone();
+            return Err(ServiceLabelError::Misplaced { service, key });
+        }
+
+        let service = labels.any(SWARM_SERVICE_ID).unwrap_or_default();
+        if let Some(assigned) = self.services.assigned(service, task) {
+            return Ok(assigned);
+        }
+        let missing = || io::Error::other(format!("{TASK_DATABASE} has no task {id}"));
+        Err(tasks.err().unwrap_or_else(missing).into())
     }
 
     /// Returns the workload of a container, given its name, its labels and its image.
@@ -205,7 +245,18 @@ impl Workloads {
         labels: &ContainerLabels,
         image: &ContainerImage,
     ) -> Result<Workload, EngineError> {
-        Ok(Workload::new(name, &self.resolve(labels, image).await?))
+        let labels = self.resolve(labels, image).await?;
+        let workload = Workload::new(name, &labels);
+        if !labels.is_task(name) {
+            return Ok(workload);
+        }
+
+        let files = self.files.clone();
+        let tasks = blocking(move || task_store::read(&files.root().join(TASK_DATABASE))).await;
+        Ok(match self.assigned(name, &labels, tasks) {
+            Ok(assigned) => workload.with_service(&assigned.policy),
+            Err(_) => Workload::UNKNOWN,
+        })
     }
 
     /// Like [`resolve_all`](Self::resolve_all), for the labels that Weave Net defines, and those that
@@ -364,7 +415,7 @@ impl Workloads {
         // A data root without any container is the wrong one.
         let files = self.files.clone();
         let scan = move || files.scan(&data_root.resolve(&files.paths));
-        matches!(blocking(scan).await, Ok(Some(all)) if all == Mentions::default())
+        matches!(blocking(scan).await, Ok(Some(all)) if !all.has_ours())
     }
 
     async fn look_up(
@@ -420,6 +471,7 @@ impl Workloads {
                     gateway: true,
                     egress: false,
                     mistake: false,
+                    task: false,
                 }),
                 Ok(mentions) => mentions,
             };

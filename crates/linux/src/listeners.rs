@@ -1,4 +1,5 @@
-//! Finds the sockets that serve ports, and their processes, through sock_diag(7) as `ss` does.
+//! Finds the sockets that serve ports, their processes and their connections, through sock_diag(7)
+//! as `ss` does.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,15 +8,18 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use netlink_packet_core::{NLM_F_DUMP, NetlinkMessage, Parseable};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, Parseable};
 use netlink_packet_sock_diag::inet::{
-    ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags,
+    ExtensionFlags, InetRequest, InetResponse, InetResponseHeader, SocketId, StateFlags,
 };
 use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SockDiagMessage};
 use nix::sys::socket::SockProtocol;
 
 use super::netns::NetNs;
 use super::{nfnetlink, processes};
+
+/// The request that closes a socket (`linux/sock_diag.h`).
+const SOCK_DESTROY: u16 = 21;
 
 /// Returns the addresses of the TCP listeners in a namespace.
 ///
@@ -25,6 +29,40 @@ pub fn tcp_listeners(namespace: &NetNs) -> io::Result<Vec<SocketAddr>> {
     let netlink = namespace.run_in_place(open)??;
     let sockets = serving_sockets(&netlink, IPPROTO_TCP)?;
     Ok(sockets.into_iter().map(|socket| socket.local).collect())
+}
+
+/// Resets the TCP connections in a namespace for which `is_unwanted` holds, given the local and the
+/// remote address, as `ss --kill` does. Returns their number.
+///
+/// # Errors
+/// Fails like [`tcp_listeners`], or if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
+pub fn reset_connections(
+    namespace: &NetNs,
+    is_unwanted: impl Fn(SocketAddr, SocketAddr) -> bool,
+) -> io::Result<usize> {
+    let netlink = namespace.run_in_place(open)??;
+    let states = StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT | StateFlags::FIN_WAIT1;
+
+    let mut count = 0;
+    for socket in sockets(&netlink, IPPROTO_TCP, &states)? {
+        let id = socket.socket_id;
+        let local = SocketAddr::new(id.source_address.to_canonical(), id.source_port);
+        let remote = SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
+        if !is_unwanted(local, remote) {
+            continue;
+        }
+
+        // The ID has the socket's cookie, so the request cannot hit a listener or a newer connection.
+        let request = inet_request(socket.family, IPPROTO_TCP, &states, id);
+        let mut bytes = nfnetlink::encode_request(request, NLM_F_ACK);
+        bytes[4..6].copy_from_slice(&SOCK_DESTROY.to_ne_bytes());
+        match nfnetlink::query(&netlink, &bytes, |_, _| {}) {
+            Ok(()) => count += 1,
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(count)
 }
 
 /// Returns whether a TCP or UDP socket in a namespace serves clients from outside it.
@@ -107,31 +145,50 @@ fn serving_sockets(netlink: &OwnedFd, protocol: u8) -> io::Result<Vec<Socket>> {
         _ => StateFlags::CLOSE,
     };
 
-    let mut sockets = Vec::new();
-    for (family, socket_id) in [
+    let serving = |header: InetResponseHeader| Socket {
+        local: SocketAddr::new(
+            header.socket_id.source_address,
+            header.socket_id.source_port,
+        ),
+        inode: header.inode,
+    };
+    let headers = sockets(netlink, protocol, &states)?;
+    Ok(headers.into_iter().map(serving).collect())
+}
+
+/// Returns the sockets of both IP versions that are in one of `states`.
+fn sockets(
+    netlink: &OwnedFd,
+    protocol: u8,
+    states: &StateFlags,
+) -> io::Result<Vec<InetResponseHeader>> {
+    let mut headers = Vec::new();
+    for (family, any) in [
         (AF_INET, SocketId::new_v4()),
         (AF_INET6, SocketId::new_v6()),
     ] {
-        let request = SockDiagMessage::InetRequest(InetRequest {
-            family,
-            protocol,
-            extensions: ExtensionFlags::empty(),
-            states: states.clone(),
-            socket_id,
-        });
-        let bytes = nfnetlink::encode_request(NetlinkMessage::from(request), NLM_F_DUMP);
+        let request = inet_request(family, protocol, states, any);
+        let bytes = nfnetlink::encode_request(request, NLM_F_DUMP);
         nfnetlink::query(netlink, &bytes, |_, body| {
-            if let Ok(InetResponse { header, .. }) = InetResponse::parse(body) {
-                let id = header.socket_id;
-                let local = SocketAddr::new(id.source_address, id.source_port);
-                sockets.push(Socket {
-                    local,
-                    inode: header.inode,
-                });
-            }
+            headers.extend(InetResponse::parse(body).map(|response| response.header));
         })?;
     }
-    Ok(sockets)
+    Ok(headers)
+}
+
+fn inet_request(
+    family: u8,
+    protocol: u8,
+    states: &StateFlags,
+    socket_id: SocketId,
+) -> NetlinkMessage<SockDiagMessage> {
+    NetlinkMessage::from(SockDiagMessage::InetRequest(InetRequest {
+        family,
+        protocol,
+        extensions: ExtensionFlags::empty(),
+        states: states.clone(),
+        socket_id,
+    }))
 }
 
 #[cfg(test)]

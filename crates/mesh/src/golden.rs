@@ -83,6 +83,7 @@ fn kinds() {
     ];
     assert_bytes("record/kinds", kinds.map(|kind| kind.0));
     assert_bytes("record/kind-of-departure", [Kind::LEAVING.0]);
+    assert_bytes("record/kind-of-stop", [Kind::STOPPING.0]);
 }
 
 #[test]

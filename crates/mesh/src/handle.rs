@@ -186,6 +186,12 @@ impl Mesh {
         });
     }
 
+    /// Announces that this daemon is about to stop, so that clients on all hosts prefer the replicas
+    /// that they can reach without it.
+    pub fn announce_stop(&self) {
+        self.change(|shell| shell.state.announce_stop(Instant::now()));
+    }
+
     /// Sets whether this peer is leaving permanently. If so, the others [forget](Self::forget) it
     /// within seconds of its becoming unreachable. A restart withdraws the announcement.
     pub fn set_leaving(&self, is_leaving: bool) {

@@ -150,6 +150,12 @@ impl Kind {
     pub const FIXED: Self = Self(30);
     /// The owners of the names that lead to data, and the peer's containers that stand by.
     pub const CLAIM: Self = Self(32);
+    /// The inbound policy in the labels of a swarm service. Published by managers.
+    pub const SERVICE_POLICY: Self = Self(33);
+    /// Announces that the peer's daemon is about to stop, which ends its traffic through the tunnel.
+    pub(crate) const STOPPING: Self = Self(34);
+    /// A request for a peer's metrics, or a part of the response. Used only for messages.
+    pub const METRICS: Self = Self(35);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
     fn is_internal(self) -> bool {
@@ -162,6 +168,7 @@ impl Kind {
                 | Self::ROTATION
                 | Self::LAPSED
                 | Self::LEAVING
+                | Self::STOPPING
                 | Self::PAIRING
         )
     }
@@ -207,9 +214,9 @@ pub enum Presence {
     /// The host is unreachable, and may be restarting its daemon. The records are only a fallback.
     #[default]
     Missing,
-    /// The records are current, but container traffic does not seem to reach the host from here. That
-    /// may be wrong, so it must only steer new connections. Only the records of replicas have this
-    /// presence and the next two.
+    /// The records are current, but container traffic does not seem to reach the host from here, or is
+    /// about to stop. That may be wrong, so it must only steer new connections. Only the records of
+    /// replicas have this presence and the next two.
     Suspected,
     /// The records are not current, and container traffic does not seem to reach the host either.
     Overdue,

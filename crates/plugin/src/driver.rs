@@ -18,6 +18,7 @@ use weave_common::types::{EndpointId, Mac, NetworkId};
 use weave_docker::engine::parse_version;
 use weave_labels::endpoint_config::MAC_OPTION;
 use weave_labels::keys::{self, MULTICAST_OPTION, Place};
+use weave_labels::service_labels::Assigned;
 use weave_labels::workloads::Joining;
 use weave_network::{Attachment, EndpointSpec, NetworkError};
 
@@ -214,17 +215,20 @@ impl Drivers {
             self.networks
                 .join(network.clone(), endpoint.clone(), sandbox.clone())
         };
-        let needs_identity = self.policy.needs_identity(&network);
-        let identify =
-            self.workloads
-                .of_endpoint(&network, &endpoint, sandbox.as_deref(), needs_identity);
+        let identify = self.identify(&network, &endpoint, sandbox.as_deref());
         let (joined, joining) = tokio::join!(self.with_definition(join), identify);
         let attachment = joined?;
 
         // The port stays down until Docker has received the response, so no packet can get ahead of
         // network policy.
-        let has_egress = joining.as_ref().is_ok_and(|one| one.workload.has_egress);
-        let admission = async { self.admit(&request, joining?, attachment.mtu).await };
+        let has_egress = joining
+            .as_ref()
+            .is_ok_and(|(one, _)| one.workload.has_egress);
+        let admission = async {
+            let (joining, service) = joining?;
+            self.admit(&request, joining, &service, attachment.mtu)
+                .await
+        };
         let gateways = match admission.await {
             Ok(gateways) => gateways,
             Err(error) => {
@@ -254,11 +258,31 @@ impl Drivers {
         Ok(join_response(&attachment, &gateways))
     }
 
+    /// Looks up a joining container, and what it gets from its service.
+    async fn identify(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+        sandbox: Option<&Path>,
+    ) -> Result<(Joining, Assigned), CallError> {
+        let service = match sandbox {
+            Some(sandbox) => self.workloads.of_service_in(sandbox).await?,
+            None => Assigned::default(),
+        };
+
+        let needs_identity = service != Assigned::default() || self.policy.needs_identity(network);
+        let lookup = self
+            .workloads
+            .of_endpoint(network, endpoint, sandbox, needs_identity);
+        Ok((lookup.await?, service))
+    }
+
     /// Applies a joining container's labels. Returns the addresses of its gateway, if it gets one.
     async fn admit(
         &self,
         request: &wire::EndpointRequest,
         joining: Joining,
+        service: &Assigned,
         mtu: u16,
     ) -> Result<Vec<IpAddr>, CallError> {
         let (network, endpoint) = ids(request)?;
@@ -268,12 +292,11 @@ impl Drivers {
         let has_ports = !bindings.is_empty();
 
         keys::check_container(&joining.labels)?;
-        self.workloads.check_service(sandbox).await?;
         self.admit_names(joining.id.as_deref(), &endpoint).await?;
 
         // The API is down while dockerd restarts the containers that it has started before.
         if let Some(id) = &joining.id
-            && open_networks::expects_protection(&joining.labels)
+            && open_networks::expects_protection(&joining.labels, service)
         {
             let files = self.workloads.files();
             open_networks::check(&self.engine, &self.networks, files, id).await?;
@@ -292,7 +315,8 @@ impl Drivers {
             };
             self.egress_check().prepare(candidate, restriction).await?;
         }
-        self.policy.admit(&endpoint, joining.workload).await?;
+        let workload = joining.workload.with_service(&service.policy);
+        self.policy.admit(&endpoint, workload).await?;
 
         // Docker publishes ports only through `docker_gwbridge`, which a gateway would replace.
         let mut gateways = Vec::new();

@@ -6,12 +6,14 @@
 use std::collections::BTreeSet;
 
 use weave_common::labels::ContainerLabels;
+use weave_common::swarm::SWARM_TASK;
 use weave_docker::engine::dockerd::BridgeDefaults;
 use weave_docker::engine::{Network, Service};
 use weave_docker::mirror::{Container, Detail};
+use weave_docker::task_store::Tasks;
 use weave_gateway::Request;
 use weave_labels::keys::{self, Place, TRUSTED, UnknownKey};
-use weave_labels::service_labels::{MislabelledTasks, ServiceLabelError};
+use weave_labels::service_labels::{self, Assigned};
 use weave_linux::interfaces::GWBRIDGE;
 use weave_policy::ALLOW;
 
@@ -25,8 +27,8 @@ pub struct Host<'a> {
     pub networks: &'a [Network],
     /// The IDs of those that have one of our drivers.
     pub own_networks: BTreeSet<&'a str>,
-    /// The tasks whose service has one of our labels.
-    pub tasks: &'a MislabelledTasks,
+    /// Swarm's tasks on this node, as far as they are known.
+    pub tasks: &'a Tasks,
     /// Docker's settings for bridges, or why they are unreadable.
     pub defaults: Result<&'a BridgeDefaults, &'a str>,
 }
@@ -56,8 +58,9 @@ impl Host<'_> {
         }
 
         keys::check_container(labels).map_err(Refusal::of_key)?;
-        if let Err(ServiceLabelError::Misplaced { service, key }) = self.tasks.check(labels) {
-            return Err(Refusal::of_service_label(&service, key));
+        if let Some(task) = labels.any(SWARM_TASK).and_then(|id| self.tasks.get(id)) {
+            service_labels::check_keys(&task.service_labels, |key| labels.any(key))
+                .map_err(|key| Refusal::of_service_label(&task.service, key))?;
         }
         if let Err(error) = Request::new(&container.name, labels) {
             return Err(Refusal::new(error, "recreate it with a correct label"));
@@ -86,16 +89,14 @@ impl Host<'_> {
         }
 
         let of_tasks = &template.container_spec.labels;
-        let labels = spec.labels.iter();
-        let lost = labels.filter(|(key, value)| of_tasks.get(*key) != Some(value));
-        keys::check(Place::ServiceLabel, lost.map(|(key, _)| key))
+        service_labels::check_keys(&spec.labels, |key| of_tasks.get(key).map(String::as_str))
             .map_err(|key| Refusal::of_service_label(&spec.name, key))
     }
 
     fn check_network(&self, network: &Network, labels: &ContainerLabels) -> Result<(), Refusal> {
         let Network { name, driver, .. } = network;
         if !self.is_ours(network) {
-            if open_networks::expects_protection(labels)
+            if open_networks::expects_protection(labels, &Assigned::default())
                 && open_networks::check_foreign(network).is_err()
             {
                 return Err(Refusal::new(
@@ -221,7 +222,7 @@ mod tests {
         let host = Host {
             networks: &networks,
             own_networks: ids.filter(|id| id.starts_with("our-")).collect(),
-            tasks: &MislabelledTasks::default(),
+            tasks: &Tasks::new(),
             defaults,
         };
         check(&host).is_ok()
@@ -300,16 +301,17 @@ mod tests {
     }
 
     #[test]
-    fn a_service_needs_our_labels_on_its_tasks() {
+    fn a_service_needs_our_labels_on_its_tasks_except_for_inbound_policy() {
         for (network, of_tasks, starts) in [
             ("our-swarm", json!({}), false),
-            ("our-swarm", json!({ALLOW: "web"}), false),
-            ("our-swarm", json!({ALLOW: "api"}), true),
+            ("our-swarm", json!({TRUSTED: "false"}), false),
+            ("our-swarm", json!({TRUSTED: "true"}), true),
             ("overlay", json!({}), true),
         ] {
             let template =
                 json!({"ContainerSpec": {"Labels": of_tasks}, "Networks": [{"Target": network}]});
-            let service = json!({"Spec": {"Labels": {ALLOW: "api"}, "TaskTemplate": template}});
+            let labels = json!({ALLOW: "api", TRUSTED: "true"});
+            let service = json!({"Spec": {"Labels": labels, "TaskTemplate": template}});
             let service = serde_json::from_value(service).unwrap();
             let verdict = judge(Err(""), |host| host.check_service(&service));
             assert_eq!(verdict, starts, "{network} {of_tasks}");

@@ -11,6 +11,7 @@ use weave_common::types::{NetworkId, parse_bool};
 use weave_docker::engine::{Engine, EngineError, Network, found};
 use weave_labels::container_files::ContainerFiles;
 use weave_labels::keys::TRUSTED;
+use weave_labels::service_labels::Assigned;
 use weave_network::{Networks, VNI_OPTION};
 use weave_policy::{ALLOW, AUDIT};
 
@@ -46,9 +47,10 @@ pub enum OpenNetworkError {
 }
 
 /// Returns whether a container with these labels expects that only the listed sources can connect.
-pub(super) fn expects_protection(labels: &ContainerLabels) -> bool {
+pub(super) fn expects_protection(labels: &ContainerLabels, service: &Assigned) -> bool {
     let is_set = |key| labels.own(key).map(parse_bool) == Some(Ok(true));
-    labels.own(ALLOW).is_some() && !is_set(AUDIT) && !is_set(TRUSTED)
+    let has_label = labels.own(ALLOW).is_some() || service.is_strict;
+    has_label && !is_set(AUDIT) && !is_set(TRUSTED)
 }
 
 /// Checks a network of another driver, to which a protected container is connected.
@@ -107,8 +109,9 @@ mod tests {
     #[test]
     fn only_an_enforced_label_of_the_users_own_expects_protection() {
         let allow = (ALLOW, "api");
-        let expects =
-            |own: &[_], image: &[_]| expects_protection(&ContainerLabels::merged(own, image));
+        let expects = |own: &[_], image: &[_]| {
+            expects_protection(&ContainerLabels::merged(own, image), &Assigned::default())
+        };
 
         assert!(expects(&[allow], &[]));
         assert!(expects(&[allow], &[(TRUSTED, "true"), (AUDIT, "true")]));

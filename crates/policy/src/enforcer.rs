@@ -1,10 +1,11 @@
 //! The I/O layer around the policy state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use ipnet::IpNet;
@@ -14,12 +15,13 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, sleep_until, timeout};
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 use weave_common::store::{Discard, Document, Store};
 use weave_common::task::{blocking, run_blocking};
 use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId, PeerId, SegmentId};
 use weave_common::warnings::Warning;
+use weave_datapath::port_name;
 use weave_firewall::gwbridge_guard::GwbridgeGuard;
 use weave_linux::netns::NetNs;
 use weave_linux::nftables::NftError;
@@ -30,7 +32,7 @@ use super::confinement::{Confinement, ConfinementError};
 use super::counters::CounterSet;
 use super::egress::Usage;
 use super::flows::FlowLog;
-use super::party::{Decision, Guard};
+use super::party::{Decision, Guard, Mode};
 use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
 use super::requests::Requests;
 use super::rule::{Rules, Traffic};
@@ -38,6 +40,7 @@ use super::state::{NetworkView, PolicyState, StoredWorkloads};
 use super::status::{Flow, Gap, PolicyStatus};
 use super::survey::{BlindSpot, Cause, Findings, Observation, Survey};
 use super::table::{CounterReader, Table};
+use super::transition::{REVIEW_DELAYS, Sockets};
 use super::workload::{Identity, Labels, Workload};
 
 /// The local workloads. Without them, ports stay closed until Docker reports their labels.
@@ -106,6 +109,8 @@ pub struct Dependencies<P, S> {
     pub networks: Networks,
     /// The namespace of the bridges, or `None` if there is no datapath.
     pub namespace: Option<NetNs>,
+    /// The host's `/run`, which has the namespaces of containers.
+    pub run_dir: PathBuf,
     /// A store that is cleared on reboot.
     pub store: Store,
     /// The records and messages of the kinds `POLICY` and `PARTY`.
@@ -145,6 +150,7 @@ struct Inner {
     networks: Networks,
     ports: watch::Receiver<EndpointPorts>,
     namespace: Option<NetNs>,
+    run_dir: PathBuf,
     store: Store,
     publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
     usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
@@ -162,6 +168,7 @@ impl Enforcer {
             me,
             networks,
             namespace,
+            run_dir,
             store,
             mesh_events,
             publish,
@@ -200,6 +207,7 @@ impl Enforcer {
             networks,
             ports,
             namespace,
+            run_dir,
             store,
             publish: Box::new(publish),
             usage,
@@ -302,12 +310,49 @@ impl Enforcer {
             run_blocking(|| confinement.identify(workloads));
         }
 
+        let mut changed = Vec::new();
         self.0.change(|state, _| {
             for (endpoint, workload) in workloads {
+                let before = state.guard(endpoint);
                 state.handle_identified(endpoint, workload);
+
+                // A closed port has had no connections.
+                let after = state.guard(endpoint);
+                let was_closed = before.as_ref().is_some_and(|one| one.mode == Mode::Closed);
+                if after.is_some() && after != before && !was_closed {
+                    changed.push((endpoint.clone(), before.is_none()));
+                }
             }
         });
         self.0.wake.notify_one();
+
+        for (endpoint, was_open) in changed {
+            tokio::spawn(self.clone().review(endpoint, was_open));
+        }
+    }
+
+    /// Adapts the connections of an endpoint whose rules have [changed](super::transition).
+    async fn review(self, endpoint: EndpointId, was_open: bool) {
+        for delay in REVIEW_DELAYS {
+            sleep(delay).await;
+            self.install().await;
+
+            let (inner, id) = (Arc::clone(&self.0), endpoint.clone());
+            match blocking(move || inner.review(&id, was_open)).await {
+                Ok(()) => {}
+                // The container has ended.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+                Err(error) => {
+                    warn!(
+                        %error,
+                        endpoint = endpoint.short(),
+                        "failed to adapt a container's open connections to its new policy; the \
+                         denied ones carry no more data, but are not reset"
+                    );
+                    return;
+                }
+            }
+        }
     }
 
     /// Records where the configuration of the local containers lets traffic bypass their policy.
@@ -630,6 +675,35 @@ impl Inner {
         Some(timer.map_or(due, |timer| timer.min(due)))
     }
 
+    fn review(&self, endpoint: &EndpointId, was_open: bool) -> io::Result<()> {
+        let port = self.ports.borrow().get(endpoint).cloned();
+        let port = port.ok_or(io::ErrorKind::NotFound)?;
+        let namespace = NetNs::open_sandbox(&self.run_dir, &port.sandbox)?;
+        let mut sockets = Sockets::read(&namespace, &port)?;
+
+        if was_open {
+            for one in &mut sockets.outgoing {
+                one.peer_mac = self.state.lock().mac_of(&port.segment, one.peer.ip());
+            }
+            if let Some(table) = &mut *self.table.lock()
+                && !table.record_sockets(&port_name(endpoint), &sockets)
+            {
+                debug!("failed to record the connections of a container");
+            }
+        }
+
+        let is_revoked = |from, to| self.state.lock().is_revoked(&port, from, to);
+        let count = sockets.reset_denied(is_revoked)?;
+        if count > 0 {
+            info!(
+                count,
+                endpoint = endpoint.short(),
+                "reset the connections that a container's new policy denies"
+            );
+        }
+        Ok(())
+    }
+
     fn maintain(&self) {
         drop(self.current_flows());
 
@@ -847,6 +921,7 @@ impl Enforcer {
             me: PeerId::from_bytes([1; 16]),
             networks,
             namespace: None,
+            run_dir: PathBuf::new(),
             store: Store::at("/dev/null"),
             mesh_events: tokio::sync::mpsc::channel(1).1,
             publish: |_, _| {},

@@ -24,6 +24,7 @@ mod record;
 mod requests;
 mod rule;
 mod ruleset;
+mod service_policy;
 mod state;
 mod status;
 mod suggest;
@@ -31,6 +32,7 @@ mod survey;
 mod table;
 #[cfg(test)]
 mod tests;
+mod transition;
 mod workload;
 
 pub use self::address_ranges::AddressRanges;
@@ -43,6 +45,7 @@ pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
 pub use self::flows::FLOW_LIFETIME;
 pub use self::party::{Decision, Guard, Mode, Verdict};
 pub use self::rule::{Entry, Name, PortRange, Protocol, Rules, Source, Traffic};
+pub use self::service_policy::{ServicePolicy, ServicePolicyError};
 pub use self::state::NetworkView;
 pub use self::status::{EgressStatus, Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};
 pub use self::suggest::Suggestion;

@@ -385,6 +385,8 @@ pub(super) mod tests {
             ("shop/db", "./2048", "shop/2048", Verdict::Allowed),
             ("shop/db", "./api", "shop/web", Verdict::Denied),
             ("shop/db", "./api", "api", Verdict::Denied),
+            ("shop/db", "blog_api", "blog/api", Verdict::Allowed),
+            ("shop/db", "blog_api", "shop/api", Verdict::Denied),
             ("db", "./*, ./api", "api", Verdict::Denied),
         ] {
             let server = Party::new(&port(1, Some(option)), &workload(server, &[]));

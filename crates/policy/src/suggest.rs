@@ -45,6 +45,14 @@ struct Observed<'a> {
     uses: Vec<&'a Use>,
 }
 
+/// The lines with the labels of one service.
+#[derive(Debug, Default)]
+struct Entries {
+    /// Those that belong under `deploy.labels`.
+    of_service: String,
+    of_containers: String,
+}
+
 /// The services of each project, and the containers and services outside any.
 type Projects<'a> = BTreeMap<Option<&'a str>, BTreeMap<&'a Identity, Observed<'a>>>;
 
@@ -64,23 +72,29 @@ impl Suggestion {
                 None => "# Containers and services outside any project\n".to_owned(),
             };
             for (service, observed) in services {
-                if project.is_some() {
-                    document += &format!("  {}:\n    labels:\n", yaml_key(&service.name));
-                }
+                let in_swarm = is_in_swarm(service, survey);
+                let mut entries = Entries::default();
                 if let Some(flows) = &observed.flows {
                     let mut label = Label::new(service, flows, &control_flows);
                     if let Some(cluster) = clusters.iter().find(|one| one.members.contains(service))
                     {
                         label.note_cluster(service, cluster);
                     }
-                    document += &to_yaml(service, ALLOW, &label.rules, &label.notes);
+                    let place = if in_swarm {
+                        &mut entries.of_service
+                    } else {
+                        &mut entries.of_containers
+                    };
+                    *place += &to_yaml(service, ALLOW, &label.rules, &label.notes);
                     problems.extend(label.problems);
                 }
                 if !observed.uses.is_empty() {
                     let label = usage::Label::new(service, &observed.uses);
-                    document += &to_yaml(service, EGRESS, &label.allowlist, &label.notes);
+                    entries.of_containers +=
+                        &to_yaml(service, EGRESS, &label.allowlist, &label.notes);
                     problems.extend(label.problems);
                 }
+                document += &entries.to_yaml(service);
             }
             documents.push(document);
         }
@@ -90,6 +104,34 @@ impl Suggestion {
             problems,
         }
     }
+}
+
+impl Entries {
+    fn to_yaml(&self, service: &Identity) -> String {
+        if service.project.is_none() {
+            return format!("{}{}", self.of_service, self.of_containers);
+        }
+
+        let mut text = format!("  {}:\n", yaml_key(&service.name));
+        if !self.of_service.is_empty() {
+            text += "    deploy:\n      labels:\n";
+            for line in self.of_service.lines() {
+                text += &format!("  {line}\n");
+            }
+        }
+        if !self.of_containers.is_empty() {
+            text += &format!("    labels:\n{}", self.of_containers);
+        }
+        text
+    }
+}
+
+/// Returns whether a service of a project belongs to a stack.
+fn is_in_swarm(service: &Identity, survey: &Survey) -> bool {
+    let (Some(project), Some(name)) = (&service.project, &service.service) else {
+        return false;
+    };
+    survey.swarm_services.contains(&format!("{project}_{name}"))
 }
 
 impl Label {
@@ -255,8 +297,8 @@ fn to_yaml(service: &Identity, key: &str, value: &impl Display, notes: &[String]
     } else {
         let name = service.name.escape_debug();
         let flag = match service.service {
-            Some(_) => "--container-label",
-            None => "--label",
+            Some(_) if key != ALLOW => "--container-label",
+            _ => "--label",
         };
         (format!("# {name}: {flag} '{key}={value}'\n"), "#  ")
     };

@@ -23,6 +23,9 @@ pub struct Survey {
     pub(super) silent_hosts: Vec<String>,
     /// The nicknames of the hosts whose findings did not fit into a message.
     pub(super) truncated_hosts: Vec<String>,
+    /// The names of the swarm's services, which take their policy as a label of their own.
+    #[serde(default)]
+    pub swarm_services: BTreeSet<String>,
 }
 
 /// The findings of one host.

@@ -12,6 +12,7 @@ use weave_linux::nftables::{Batch, Connection, Counter, Element, Family, NftErro
 use super::compiler::{ElementChanges, PortRules, SetElement};
 use super::counters::CounterSet;
 use super::ruleset;
+use super::transition::Sockets;
 
 const TABLE: &str = "weave-policy";
 
@@ -97,6 +98,18 @@ impl Table {
         change_ports(&mut batch, &PortTable::default(), &self.installed);
         change_elements(&mut batch, elements.iter().map(|element| (*element, true)));
         self.owner.replace(&batch)
+    }
+
+    /// Records the sockets that the container of a protected port had before it got its rules.
+    /// Returns whether the table has taken them.
+    pub(super) fn record_sockets(&mut self, port: &str, sockets: &Sockets<'_>) -> bool {
+        let rules = self.installed.get(port).and_then(Option::as_ref);
+        let Some(rules) = rules.filter(|rules| rules.filter.is_some()) else {
+            return false;
+        };
+        self.owner.update(|batch| {
+            ruleset::record_sockets(batch, port, rules, &sockets.listening, &sockets.outgoing);
+        })
     }
 
     /// Creates the table in several transactions. It affects no packet until the last one adds the

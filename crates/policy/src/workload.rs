@@ -247,6 +247,13 @@ impl Identity {
         }
         if let Some(project) = &self.project {
             names.push(Name::Project(project.clone()));
+
+            // `docker service ls` shows the service of a stack by this name.
+            let service = self.service.as_deref().unwrap_or_default();
+            let joined = Name::Plain(format!("{project}_{service}").into());
+            if !names.contains(&joined) {
+                names.push(joined);
+            }
         }
         names.into_iter()
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -80,6 +81,17 @@ pub(super) async fn program(
     paths: &Paths,
 ) -> Result<Option<Vec<u8>>, EngineError> {
     Ok(fs::read(rootfs(plugin, engine, paths).await?.join(PROGRAM)).ok())
+}
+
+/// Opens the executable in a plugin's root filesystem.
+pub(super) fn open_program(rootfs: &Path) -> io::Result<fs::File> {
+    fs::File::open(rootfs.join(PROGRAM))
+}
+
+/// Returns whether this process runs the executable in a plugin's root filesystem.
+pub(super) fn is_running_from(rootfs: &Path) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    id(&rootfs.join(PROGRAM)) == id(Path::new("/proc/self/exe"))
 }
 
 /// Atomically replaces the plugin's executable. A running daemon is not affected. The previous one is

@@ -1,5 +1,6 @@
 //! Waits until the daemon's components are serving, and explains why they are not.
 
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -23,8 +24,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// error whose cause has just been removed.
 const LISTENER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for a tunnel that has failed to start. The daemon retries every five seconds.
-const TUNNEL_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for the tunnel and the status server, which the daemon retries every five seconds.
+const SLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Timeout for the default network after an error. The daemon's backoff is at most 10 s.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(12);
@@ -39,6 +40,8 @@ pub(super) struct Components<'a> {
     /// The network and IPAM driver sockets.
     pub(super) drivers: bool,
     pub(super) proxy: bool,
+    /// The address of the status server, if that has changed.
+    pub(super) status: Option<SocketAddr>,
     /// The default network: the Engine that must have it, and its subnet.
     pub(super) network: Option<(&'a Engine, IpNet)>,
 }
@@ -111,6 +114,14 @@ impl Components<'_> {
     async fn failures(&self, report: &Report) -> Vec<Failure> {
         let mut failures = Vec::new();
 
+        if let Some(address) = self.status
+            && let Err(error) = TcpStream::connect_timeout(&address, LISTENER_TIMEOUT)
+        {
+            let (component, cause) = (format!("status server on {address}"), error.to_string());
+            let remedy = "free the address, or change --status-addr";
+            failures.push(Failure::new(&component, &cause, remedy, SLOW_RETRY_TIMEOUT));
+        }
+
         if self.essential {
             if let Some(Err(cause)) = report.mesh.as_ref().map(|mesh| &mesh.listening) {
                 let remedy = "free the port, or change --port or --host";
@@ -168,7 +179,7 @@ fn datapath_failures(report: &Report) -> Vec<Failure> {
         } else if (warning.is(Code::LISTEN_FAILED) && warning.subject == "tunnel")
             || (warning.is(Code::TUNNEL_FAILED) && warning.is_outage)
         {
-            failures.push(Failure::new("tunnel", cause, remedy, TUNNEL_TIMEOUT));
+            failures.push(Failure::new("tunnel", cause, remedy, SLOW_RETRY_TIMEOUT));
         }
     }
     failures

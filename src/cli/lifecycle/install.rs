@@ -13,6 +13,7 @@ use weave_common::warnings::Code;
 use weave_config::RawSettings;
 use weave_docker::engine::{Engine, EngineError, Network, Plugin};
 
+use super::amendments::Amendments;
 use super::bundle::{self, Variables};
 use super::saved_settings::{self, SavedSettings};
 use crate::VERSION;
@@ -26,6 +27,9 @@ use crate::reconcile::networks::connectivity::is_own;
 
 /// Name of the plugin and its drivers, unless it is from a registry or has an alias.
 pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";
+
+/// Name of the disabled copy that `weave upgrade` downloads.
+pub(super) const DOWNLOAD: &str = "weave-upgrade:latest";
 
 /// Timeout for the first response of a daemon that is starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,7 +67,7 @@ pub(super) fn lock_launch(store: &Store) -> io::Result<File> {
     Ok(directory)
 }
 
-/// Finds the managed plugin, whatever its name.
+/// Finds the managed plugin, whatever its name. Its variables have all their markers.
 ///
 /// # Errors
 /// Fails if there are several, of which none is enabled or has been launched.
@@ -73,8 +77,14 @@ pub(in crate::cli) async fn find(
 ) -> Result<Option<Plugin>, CommandError> {
     let plugins = list(engine, paths).await?;
     // The launch reports an unreadable record.
-    let saved = SavedSettings::load(&Store::at(paths.state())).unwrap_or_default();
-    choose(plugins, &saved)
+    let store = Store::at(paths.state());
+    let saved = SavedSettings::load(&store).unwrap_or_default();
+
+    let mut plugin = choose(plugins, &saved)?;
+    if let Some(plugin) = &mut plugin {
+        Amendments::load(&store).mark(plugin);
+    }
+    Ok(plugin)
 }
 
 /// Finds the plugin that an operation has begun with. Another may be preferred meanwhile.
@@ -106,7 +116,7 @@ pub(super) async fn list(engine: &Engine, paths: &Paths) -> Result<Vec<Plugin>, 
 /// Recognises the plugin under any alias, but not that of Weave Net 2, which has similar settings.
 fn is_ours(plugin: &Plugin) -> bool {
     let has_name = plugin.name == NAME || plugin.name.ends_with(&format!("/{NAME}"));
-    has_name || bundle::has_entrypoint(plugin)
+    plugin.name != DOWNLOAD && (has_name || bundle::has_entrypoint(plugin))
 }
 
 /// Returns whether a network has one of our drivers. `plugin` is the name of the installed plugin.

@@ -27,6 +27,7 @@ use weave_config::{
 use weave_docker::engine::{Engine, Plugin, daemon_tls};
 use weave_ipam::storage::Storage;
 
+use super::amendments::{self, Amendments};
 use super::before::{Before, password_in_use};
 use super::components::Components;
 use super::docker_host::DockerHost;
@@ -36,7 +37,7 @@ use super::joining::{Expectation, NotJoined};
 use super::password::{PasswordMatch, PasswordPlan, PasswordRequest, check_not_empty};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
-use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
+use super::saved_settings::{self, Differences, LOST, LOST_REMEDY, SavedSettings};
 use super::{bundle, changes, preflight, stored_state};
 use crate::VERSION;
 use crate::cli::client::Client;
@@ -54,12 +55,12 @@ const RESTARTED: &str = "restarted the plugin";
 #[derive(Debug, Args)]
 #[command(version = VERSION)]
 pub(in crate::cli) struct Launch {
-    /// Serve the network `weave`, and the drivers `weave` and `weavemesh` [default: true]
+    /// Serve the network `weave`, and the drivers `weave` and `weavemesh` [default: true at the first launch]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
     plugin: Option<bool>,
-    /// Serve the Docker API proxy [default: true]
+    /// Serve the Docker API proxy [default: true at the first launch]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
@@ -89,7 +90,7 @@ pub(in crate::cli) struct Launch {
 
 impl Launch {
     /// Launches the plugin. `enable_by_default` applies to `--plugin` and `--proxy`; with `None`,
-    /// they keep their previous state, which is initially enabled.
+    /// they keep their previous state, which the first launch enables.
     pub(in crate::cli) async fn run(
         self,
         paths: &Paths,
@@ -133,6 +134,7 @@ impl Launch {
         stored_state::check(paths)?;
         let plugin = install::find(&docker.engine, paths).await?;
         let launcher = Launcher {
+            is_first: is_first_launch(plugin.as_ref(), paths),
             engine: &docker.engine,
             client,
             paths,
@@ -145,11 +147,17 @@ impl Launch {
         };
 
         let previous = launcher.previous_settings(&requested, &given, &self.unset, &docker.socket);
+        let previous = previous.with_defaults(&self.defaults(&launcher));
         // Naming peers replaces those that `weave connect` added.
         let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
         let mut plan = launcher.plan(&requested, &previous, reset_targets).await?;
         let (planned, _) = plan.wanted.load();
-        let switches = self.switches(enable_by_default, &requested, &given, &planned);
+        let mut switches = self.switches(enable_by_default, &requested, &given, &planned);
+        if launcher.is_first {
+            let initial = |component| toggles::stored(&launcher.store, component).or(Some(true));
+            switches.drivers = switches.drivers.or(initial(Component::Plugin));
+            switches.proxy = switches.proxy.or(initial(Component::Proxy));
+        }
         plan.harms = launcher.find_harms(&plan, switches).await?;
 
         if plan.password.relation == PasswordMatch::Replaced {
@@ -178,6 +186,19 @@ impl Launch {
         outcome.findings = Some(plan.harms);
         outcome.is_refused = is_refused;
         Ok(outcome)
+    }
+
+    /// Returns those of [`LAUNCH_DEFAULTS`] that apply. A plugin that Docker has installed gets none
+    /// unless it is asked for.
+    fn defaults(&self, launcher: &Launcher<'_>) -> Vec<(&'static str, &'static str)> {
+        let has_drivers = toggles::stored(&launcher.store, Component::Plugin).is_some();
+        let mut defaults = Vec::from(LAUNCH_DEFAULTS);
+        defaults.retain(|(name, _)| {
+            launcher.is_first
+                || (has_drivers && self.unset.contains(name))
+                || (self.plugin == Some(true) && *name != "WEAVE_DNS")
+        });
+        defaults
     }
 
     /// Returns which components this launch enables or disables.
@@ -280,6 +301,10 @@ struct Plan {
     method: Method,
     /// The names of the changed settings that the running plugin cannot reload.
     restart_causes: Vec<String>,
+    /// The names of the changed variables that it can reload, once launch has taken them over.
+    unmanaged: BTreeSet<String>,
+    /// Whether the running status server gets another address.
+    moves_status: bool,
     harms: Vec<Harm>,
 }
 
@@ -313,6 +338,8 @@ struct Launcher<'a> {
     saved: SavedSettings,
     plugin: Option<Plugin>,
     before: Before,
+    /// Whether this launch installs Weave Net, rather than changing an installation.
+    is_first: bool,
     /// How long the host may take to join the mesh, if it must.
     wait: Option<Duration>,
     unsets_password: bool,
@@ -388,24 +415,24 @@ impl<'a> Launcher<'a> {
         // The password goes into the state, because anyone who can inspect the plugin sees its settings.
         let password = self.plan_password(requested, previous, &settings).await?;
         let merged = requested.clone().or(previous.clone());
-        let mut wanted = merged
-            .with_defaults(&LAUNCH_DEFAULTS)
-            .without(&["WEAVE_PASSWORD"]);
+        let mut wanted = merged.without(&["WEAVE_PASSWORD"]);
         if password.drops_file {
             wanted = wanted.without(&["WEAVE_PASSWORD_FILE"]);
         }
 
-        let mut restart_causes = BTreeSet::new();
+        let mut differences = Differences::default();
         if let Some(plugin) = running {
-            restart_causes = self.settings_needing_restart(plugin, &wanted);
+            differences = self.differences(plugin, &wanted, &password);
         }
-        let method = if restart_causes.is_empty() {
+        let method = if differences.needing_restart.is_empty() {
             self.choose_method(is_same_program, password.relation)
         } else {
             Method::RestartPlugin
         };
 
         Ok(Plan {
+            moves_status: current_settings
+                .is_some_and(|old| old.status_addr != settings.status_addr),
             is_installed: is_same_program,
             is_upgrade: installed.is_some() && !is_same_program,
             program,
@@ -414,7 +441,8 @@ impl<'a> Launcher<'a> {
             password,
             reset_targets,
             method,
-            restart_causes: Vec::from_iter(restart_causes),
+            restart_causes: Vec::from_iter(differences.needing_restart),
+            unmanaged: differences.unmanaged,
             harms: Vec::new(),
         })
     }
@@ -519,7 +547,7 @@ impl<'a> Launcher<'a> {
         }
 
         // After an interrupted launch, the daemon may not be the executable that is installed.
-        if !self.saved.is_applied_to(Some(plugin)) || failed_start::cause(self.paths).is_some() {
+        if self.saved.is_pending() || failed_start::cause(self.paths).is_some() {
             Method::RestartPlugin
         } else if is_same_program
             && password != PasswordMatch::Different
@@ -531,8 +559,19 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    fn settings_needing_restart(&self, plugin: &Plugin, wanted: &RawSettings) -> BTreeSet<String> {
-        let mut names = saved_settings::needing_restart(plugin, &install::variables(wanted));
+    fn differences(
+        &self,
+        plugin: &Plugin,
+        wanted: &RawSettings,
+        password: &PasswordPlan,
+    ) -> Differences {
+        let mut differences = self.saved.differences(plugin, wanted);
+        let names = &mut differences.needing_restart;
+
+        // A password that Docker holds is cleared at the next restart, but is no reason for one.
+        if !password.is_changed {
+            names.remove("WEAVE_PASSWORD");
+        }
 
         // The user knows the contents of `EXTRA_ARGS` as flags.
         let flags = wanted.differing_flags(&RawSettings::new(self.saved.effective(plugin), &[]));
@@ -540,7 +579,7 @@ impl<'a> Launcher<'a> {
             names.remove("EXTRA_ARGS");
             names.extend(flags);
         }
-        names
+        differences
     }
 
     /// Returns the plugin if it is enabled.
@@ -679,6 +718,10 @@ impl<'a> Launcher<'a> {
         stored_state::discard_originals(self.paths)?;
         snapshot.discard_program()?;
         let launch = async {
+            if self.is_first {
+                // The next launch is no longer the first, even if this one is interrupted.
+                toggles::initialise(&self.store, switches.drivers, switches.proxy)?;
+            }
             self.restart(plan, snapshot).await?;
             self.verify(plan, switches).await
         };
@@ -726,6 +769,7 @@ impl<'a> Launcher<'a> {
         let mut files = vec![
             self.store.path(password::DOCUMENT.name()),
             self.store.path(saved_settings::DOCUMENT.name()),
+            self.store.path(amendments::DOCUMENT.name()),
         ];
         files.extend(OVERRIDE_DOCUMENTS.map(|name| self.store.path(name)));
 
@@ -735,6 +779,9 @@ impl<'a> Launcher<'a> {
     /// Writes the files from which the daemon loads its settings.
     fn store_settings(&self, plan: &Plan, record: &SavedSettings) -> Result<(), CommandError> {
         record.save(&self.store)?;
+        if let Some(plugin) = &self.plugin {
+            Amendments::take_over(&self.store, plugin, plan.unmanaged.iter())?;
+        }
         plan.password.save(&self.store)?;
         if plan.reset_targets {
             Targets::forget_all(&self.store)?;
@@ -806,6 +853,7 @@ impl<'a> Launcher<'a> {
             essential: true,
             drivers: true,
             proxy,
+            status: settings.status_addr.filter(|_| plan.moves_status),
             network: None,
         };
         if drivers && settings.default_network {
@@ -871,6 +919,12 @@ impl<'a> Launcher<'a> {
             next_steps: next_steps(peers.is_empty() && !progress.has_joined, drivers),
         })
     }
+}
+
+/// Returns whether there is no plugin, or only one that has never run, as after `weave setup`.
+fn is_first_launch(plugin: Option<&Plugin>, paths: &Paths) -> bool {
+    let has_run = Store::at(paths.state()).path("identity").exists();
+    plugin.is_none_or(|plugin| !plugin.enabled && !has_run)
 }
 
 /// Describes the replacement of the executable, whose `previous` version is known if it was running.
@@ -958,8 +1012,6 @@ fn next_steps(is_alone: bool, drivers: bool) -> String {
     }
     if drivers {
         text += "  docker run --net=weave ...      run a container on the network `weave`\n";
-    } else {
-        text += "  weave launch-plugin             enable the network `weave`\n";
     }
     text += "  weave status                    show status and warnings\n";
 

@@ -1,5 +1,6 @@
-//! The commands that install, launch, stop and remove the plugin.
+//! The commands that install, launch, upgrade, stop and remove the plugin.
 
+pub(super) mod amendments;
 mod before;
 mod bundle;
 mod changes;
@@ -20,3 +21,4 @@ pub(super) mod saved_settings;
 mod stored_state;
 pub(super) mod toggle;
 pub(super) mod uninstall;
+pub(super) mod upgrade;

@@ -105,6 +105,11 @@ impl SavedSettings {
         self.variables.is_empty()
     }
 
+    /// Returns whether the last launch was interrupted before the plugin had its settings.
+    pub(super) fn is_pending(&self) -> bool {
+        self.replacing.is_some()
+    }
+
     /// Returns whether the last launch finished configuring this plugin.
     pub(super) fn is_applied_to(&self, plugin: Option<&Plugin>) -> bool {
         self.replacing.is_none() && plugin.is_some_and(|plugin| self.describes(plugin))
@@ -119,7 +124,10 @@ impl SavedSettings {
             let closed = TRUST.iter().find(|(own, _)| *own == name);
             return closed.map_or(fallback, |(_, value)| value).to_owned();
         }
-        self.variables.get(name).cloned().unwrap_or_default()
+        let value = self.variables.get(name).cloned();
+        value
+            .or_else(|| bundle::default_variables().remove(name))
+            .unwrap_or_default()
     }
 
     /// Returns whether one of `variables` grants no trust only because the record is missing.
@@ -176,25 +184,53 @@ impl SavedSettings {
 pub(super) fn with_markers(mut variables: Variables) -> Variables {
     for name in RELOADABLE {
         let value = variables.entry(name.to_owned()).or_default();
-        *value = format!("{value} {MARKER}").trim_start().to_owned();
+        *value = with_marker(value);
     }
     variables
 }
 
-/// Returns the names of the `wanted` variables that can take effect only with `docker plugin set`.
-pub(super) fn needing_restart(plugin: &Plugin, wanted: &Variables) -> BTreeSet<String> {
-    let held = variables(plugin);
+pub(super) fn with_marker(value: &str) -> String {
+    format!("{value} {MARKER}").trim_start().to_owned()
+}
 
-    let mut names = BTreeSet::new();
-    for (name, value) in wanted {
-        let is_reachable = held
-            .get(name)
-            .is_some_and(|held| held == value || fallback(name, held).is_some());
-        if !is_reachable {
-            names.insert(name.clone());
+/// How the variables of a running plugin can get their wanted values.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Differences {
+    /// The names of those that can be reloaded, once launch has [taken them over](super::amendments).
+    pub unmanaged: BTreeSet<String>,
+    /// The names of those that only `docker plugin set` can change.
+    pub needing_restart: BTreeSet<String>,
+}
+
+impl SavedSettings {
+    /// Compares the plugin's settings with the `wanted` ones, however each is written.
+    pub(super) fn differences(&self, plugin: &Plugin, wanted: &RawSettings) -> Differences {
+        let held = variables(plugin);
+        let mut current = bundle::default_variables();
+        current.extend(RawSettings::new(self.effective(plugin), &[]).variables());
+
+        // A flag in `EXTRA_ARGS` overrides the variable, whatever the record says.
+        let extra_args = held.get_key_value("EXTRA_ARGS");
+        let extra_args = extra_args.map(|(name, value)| (name.clone(), value.clone()));
+        let flags = RawSettings::new(extra_args, &[]);
+
+        let mut all = bundle::default_variables();
+        all.extend(wanted.variables());
+        let mut differences = Differences::default();
+        for (name, value) in all {
+            if current.get(&name) == Some(&value) {
+                continue;
+            }
+
+            let can_reload = RELOADABLE.contains(&name.as_str()) && !flags.contains(&name);
+            match held.get(&name).filter(|_| can_reload) {
+                Some(held) if fallback(&name, held).is_some() => {}
+                Some(_) => _ = differences.unmanaged.insert(name),
+                None => _ = differences.needing_restart.insert(name),
+            }
         }
+        differences
     }
-    names
 }
 
 /// Returns the fallback in the value of a managed variable, or `None` if it is not managed.
@@ -262,10 +298,14 @@ mod tests {
 
     #[test]
     fn a_managed_variable_comes_from_the_record_until_it_is_set_in_docker() {
-        let mut held = with_markers(settings("--port=7000 h1").variables());
-        let launched = settings("--port=7000 --trusted-subnets=10.0.0.0/8 h2");
+        let mut held = with_markers(settings("--status-addr= --port=7000 h1").variables());
+        let launched = settings("--status-addr= --port=7000 --trusted-subnets=10.0.0.0/8 h2");
         let plugin = plugin_with("a", &held);
-        assert!(needing_restart(&plugin, &launched.variables()).is_empty());
+        let saved = SavedSettings::applied(&settings("--status-addr= --port=7000 h1"), &plugin);
+        assert_eq!(
+            saved.differences(&plugin, &launched),
+            Differences::default()
+        );
 
         let saved = SavedSettings::applied(&launched, &plugin);
         assert_eq!(saved.merge(Some(&plugin)), launched);
@@ -274,20 +314,27 @@ mod tests {
         held.insert("WEAVE_TRUSTED_SUBNETS".to_owned(), String::new());
         held.insert("WEAVE_PEERS".to_owned(), "h1".to_owned());
         let plugin = plugin_with("a", &held);
-        assert_eq!(saved.merge(Some(&plugin)), settings("--port=7000 h1"));
-        let names = needing_restart(&plugin, &settings("--port=7001 h3").variables());
-        assert_eq!(Vec::from_iter(names), ["WEAVE_PEERS", "WEAVE_PORT"]);
+        assert_eq!(
+            saved.merge(Some(&plugin)),
+            settings("--status-addr= --port=7000 h1")
+        );
+        let differences = saved.differences(&plugin, &settings("--status-addr= --port=7001 h3"));
+        assert_eq!(Vec::from_iter(differences.unmanaged), ["WEAVE_PEERS"]);
+        assert_eq!(Vec::from_iter(differences.needing_restart), ["WEAVE_PORT"]);
     }
 
     #[test]
     fn a_lost_record_restores_no_trust() {
-        let withdrawn = "--trusted-subnets=10.0.0.0/8 --publish-ports=443 h1";
+        let withdrawn = "--status-addr= --trusted-subnets=10.0.0.0/8 --publish-ports=443 h1";
         let held = with_markers(settings(withdrawn).variables());
         let lost = SavedSettings::default();
 
         assert!(lost.is_lost_for(&held));
         let merged = lost.merge(Some(&plugin_with("a", &held)));
-        assert_eq!(merged, settings("--publish-addresses=none h1"));
+        assert_eq!(
+            merged,
+            settings("--status-addr= --publish-addresses=none h1")
+        );
     }
 
     #[test]

@@ -7,8 +7,6 @@ use std::{fs, io};
 use weave_common::paths::{COMMAND, Paths};
 use weave_common::store;
 
-use crate::status::LAUNCH_RECORD;
-
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// Makes [`COMMAND`] lead to this executable.
@@ -34,22 +32,4 @@ pub(super) fn offer(paths: &Paths) -> io::Result<()> {
     let _ = fs::remove_file(&temporary);
     symlink(program, &temporary)?;
     fs::rename(temporary, command)
-}
-
-/// Returns the command that starts the daemon in the way that this host is managed.
-pub(in crate::cli) fn start_command(paths: &Paths) -> String {
-    let is_launched = paths.state().join(LAUNCH_RECORD).exists();
-    match plugin_id(paths) {
-        Some(id) if !is_launched => format!("docker plugin enable {id}"),
-        _ => "weave launch".to_owned(),
-    }
-}
-
-/// Returns the ID of the installed plugin that has offered the command, in the short form.
-fn plugin_id(paths: &Paths) -> Option<String> {
-    // The link leads to `plugins/ID/rootfs/weave` in Docker's data root.
-    let program = fs::canonicalize(paths.resolve(Path::new(COMMAND))).ok()?;
-    let rootfs = program.parent().filter(|path| path.ends_with("rootfs"))?;
-    let id = rootfs.parent()?.file_name()?.to_str()?;
-    id.get(..12).map(str::to_owned)
 }

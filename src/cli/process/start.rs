@@ -3,17 +3,23 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Args;
 use nix::sys::signal::SigSet;
 use weave_common::paths::{COMMAND, Paths};
 use weave_common::store::Store;
-use weave_config::{LAUNCH_DEFAULTS, LoadedSettings, LogFilter, Rejected, SettingArgs, Settings};
+use weave_common::text::shell_quote;
+use weave_config::{
+    LAUNCH_DEFAULTS, LoadedSettings, LogFilter, RawSettings, Rejected, SettingArgs, Settings,
+};
+use weave_docker::engine::Engine;
 use weave_linux::{fd_store, memory, open_files, privileges};
 
 use super::{logging, offered_command};
 use crate::cli::error::CommandError;
+use crate::cli::lifecycle::amendments::{self, Amendments};
 use crate::cli::lifecycle::saved_settings::{LOST, LOST_REMEDY, SavedSettings};
 use crate::cli::{FAILED, OK, advice, terminal};
 use crate::control::Process;
@@ -84,14 +90,17 @@ struct Sources {
     store: Store,
     /// The ID of the managed plugin, if the daemon is one.
     plugin: Option<String>,
+    paths: Paths,
+    has_loaded: AtomicBool,
 }
 
 impl Sources {
     fn load(&self) -> LoadedSettings {
         let mut variables: Vec<_> = std::env::vars_os().collect();
         let mut unreadable = None;
-        if self.plugin.is_some() {
-            unreadable = self.resolve_managed(&mut variables);
+        if let Some(plugin) = &self.plugin {
+            self.settle(plugin);
+            unreadable = self.resolve_managed(plugin, &mut variables);
         } else {
             add_launch_defaults(&mut variables);
         }
@@ -108,12 +117,51 @@ impl Sources {
             reason,
             effective: None,
         }));
+        if self.plugin.is_some() {
+            rejected.extend(Amendments::load(&self.store).doubted().map(doubt));
+        }
         LoadedSettings { settings, rejected }
+    }
+
+    /// Lets the latest `docker plugin set` take variables back from `weave launch`.
+    fn settle(&self, plugin: &str) {
+        let held = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        let held = BTreeMap::from_iter(held);
+
+        // Only the first load comes before Docker has finished enabling the plugin.
+        let is_first = !self.has_loaded.swap(true, Ordering::Relaxed);
+        let was_set = || is_first && self.was_set(plugin, &held) == Some(true);
+        if let Err(error) = Amendments::settle(&self.store, plugin, &held, was_set) {
+            eprintln!("weave: cannot record which settings Docker has changed: {error}");
+        }
+    }
+
+    fn was_set(&self, plugin: &str, held: &BTreeMap<String, String>) -> Option<bool> {
+        // The executable is `plugins/ID/rootfs/weave` in Docker's data root.
+        let program = std::env::current_exe().ok()?;
+        let directory = program.parent()?.parent()?;
+        let (settings, _) = RawSettings::new(held.clone(), &[]).load();
+        let paths = self.paths.clone();
+        let paths = paths.with_docker_socket(settings.docker_socket.as_ref());
+
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().build().ok()?;
+        runtime.block_on(async {
+            let engine = Engine::new(paths.docker_socket());
+            amendments::is_saved_since_disabled(engine, plugin, directory).await
+        })
     }
 
     /// Gives the variables that `weave launch` manages their current values. If its record is
     /// missing or unreadable, they get their fallbacks, and this returns the problem.
-    fn resolve_managed(&self, variables: &mut [(OsString, OsString)]) -> Option<String> {
+    fn resolve_managed(
+        &self,
+        plugin: &str,
+        variables: &mut [(OsString, OsString)],
+    ) -> Option<String> {
+        let amendments = Amendments::load(&self.store);
         let saved = SavedSettings::load(&self.store).unwrap_or_default();
 
         let mut held = BTreeMap::new();
@@ -121,14 +169,34 @@ impl Sources {
             if let Some(name) = name.to_str()
                 && let Some(text) = value.to_str()
             {
-                held.insert(name.to_owned(), text.to_owned());
-                *value = saved.resolve(name, text).into();
+                let text = amendments.marked(plugin, name, text);
+                *value = saved.resolve(name, &text).into();
+                held.insert(name.to_owned(), text);
             }
         }
 
         // The store reports an unreadable file, but not its effect.
         let is_lost = saved.is_lost_for(&held);
         is_lost.then(|| format!("{LOST}; {LOST_REMEDY}"))
+    }
+}
+
+/// Reports a value that Docker holds, and that the last `docker plugin set` may have named.
+fn doubt((name, value): (&String, &String)) -> Rejected {
+    let mut command = format!("{name}={} weave launch", shell_quote(value));
+    if value.is_empty() {
+        command = format!("weave launch --unset {name}");
+    }
+    let reason = format!(
+        "`weave launch` has changed it, and Docker does not tell whether `docker plugin set` has \
+         repeated it since; to use this value, run `{command}`, and to keep the current one, run \
+         `weave launch`"
+    );
+    Rejected {
+        setting: name.clone(),
+        value: Some(value.clone()),
+        reason,
+        effective: None,
     }
 }
 
@@ -170,6 +238,8 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
         args: args.to_vec(),
         store: store.clone(),
         plugin: plugin.clone(),
+        paths: paths.clone(),
+        has_loaded: AtomicBool::new(false),
     };
     let loaded = sources.load();
     let log_filter = logging::start(&loaded.settings.log_level, plugin.is_some());

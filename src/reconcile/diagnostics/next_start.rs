@@ -1,6 +1,7 @@
 //! Reports the containers and services that run now, but would stay down after a reboot.
 
 use weave_common::warnings::{Code, Warning};
+use weave_docker::task_store::Tasks;
 use weave_plugin::next_start::{Host, Refusal};
 
 use super::snapshot::Snapshot;
@@ -10,10 +11,11 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
         Some(cause) => Err(cause.as_str()),
         None => Ok(&snapshot.bridge_defaults),
     };
+    let unknown = Tasks::new();
     let host = Host {
         networks: &snapshot.networks,
         own_networks: snapshot.own_networks().map(|one| one.id.as_str()).collect(),
-        tasks: &snapshot.mislabelled_tasks,
+        tasks: snapshot.containers.tasks().unwrap_or(&unknown),
         defaults,
     };
 

@@ -1,6 +1,6 @@
 //! Keeps the [`Snapshot`] up to date. All I/O of the diagnostics starts here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -43,8 +43,6 @@ pub(super) struct Observer {
     sandboxes: SandboxProbe,
     listeners: ListenerProbe,
     paths: PathProbe,
-    /// The running tasks when swarm's database was last read. A task's entry never changes its labels.
-    read_tasks: BTreeSet<String>,
     mesh_due: Instant,
     version_due: Instant,
     routes_due: Instant,
@@ -65,7 +63,6 @@ impl Observer {
             sandboxes: SandboxProbe::new(),
             listeners: ListenerProbe::default(),
             paths: PathProbe::new(),
-            read_tasks: BTreeSet::new(),
             mesh_due: Instant::now(),
             version_due: Instant::now(),
             routes_due: Instant::now(),
@@ -82,7 +79,6 @@ impl Observer {
             self.probe_engine().await;
         }
         self.probe_containers().await;
-        self.probe_tasks().await;
         &self.snapshot
     }
 
@@ -195,24 +191,6 @@ impl Observer {
         snapshot.ports.clear();
         if !snapshot.labelled.is_empty() {
             snapshot.ports = daemon.gateways.status();
-        }
-    }
-
-    async fn probe_tasks(&mut self) {
-        let tasks = self
-            .snapshot
-            .containers
-            .running()
-            .filter(|one| one.is_task());
-        let tasks = BTreeSet::from_iter(tasks.map(|one| one.id.clone()));
-        if tasks.is_subset(&self.read_tasks) {
-            return;
-        }
-
-        let read = self.daemon.workloads.mislabelled_tasks();
-        if let Some(mislabelled) = probe("the labels of services", read).await {
-            self.snapshot.mislabelled_tasks = mislabelled;
-            self.read_tasks = tasks;
         }
     }
 }

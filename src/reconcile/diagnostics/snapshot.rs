@@ -12,7 +12,6 @@ use weave_docker::engine::{Network, Service, SwarmInfo, Version};
 use weave_docker::mirror::{Container, Containers};
 use weave_gateway::PortStatus;
 use weave_health::AddressUsage;
-use weave_labels::service_labels::MislabelledTasks;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_network::PathFault;
@@ -43,7 +42,6 @@ pub(super) struct Snapshot {
     pub networks: Vec<Network>,
     /// The swarm's services. Only managers know them.
     pub services: Vec<Service>,
-    pub mislabelled_tasks: MislabelledTasks,
 
     /// The host's routes within `range`, with their devices.
     pub routes: Vec<(IpRoute, Option<Link>)>,

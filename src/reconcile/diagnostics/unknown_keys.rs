@@ -4,8 +4,8 @@
 //! container on other networks, or one that is already running.
 
 use weave_common::warnings::{Code, Warning};
-use weave_docker::engine::Service;
 use weave_labels::keys::{self, Place, UnknownKey};
+use weave_labels::service_labels;
 use weave_network::VNI_OPTION;
 use weave_plugin::network_spec;
 
@@ -57,9 +57,23 @@ pub(super) fn of_networks(snapshot: &Snapshot) -> Vec<Warning> {
 /// Checks the labels of swarm services.
 pub(super) fn of_services(snapshot: &Snapshot) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    for Service { spec, .. } in &snapshot.services {
-        let unknown = keys::unknown(Place::ServiceLabel, spec.labels.keys());
-        warnings.extend(describe(&spec.name, unknown));
+    for service in &snapshot.services {
+        let name = &service.spec.name;
+        let unknown = keys::unknown(Place::ServiceLabel, service.spec.labels.keys());
+        warnings.extend(describe(name, unknown).into_iter().map(Warning::outage));
+
+        if let Err(error) = service_labels::policy_of(service) {
+            let message = format!(
+                "service {name} has an {error}; it keeps its last valid policy, or admits nobody \
+                 if it had none"
+            );
+            let remedy = format!(
+                "correct {} in its stack file, or with `docker service update --label-add`",
+                error.key
+            );
+            let warning = Warning::new(Code::POLICY_LABELS, message, remedy);
+            warnings.push(warning.about(name).outage());
+        }
     }
     warnings
 }

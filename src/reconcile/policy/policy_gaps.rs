@@ -24,6 +24,8 @@ pub(super) struct Host<'a> {
     /// The IDs of the containers that have a bridge port, with whether the option of any of their
     /// networks protects them.
     pub connected: BTreeMap<&'a str, bool>,
+    /// The IDs of the tasks whose service has the label [`ALLOW`].
+    pub labelled_by_service: BTreeSet<&'a str>,
 }
 
 /// The gaps of all containers.
@@ -87,7 +89,7 @@ impl Host<'_> {
             && self.has_rules(owner)
         {
             let reason = format!("{} shares its network namespace", sidecar.name);
-            if owner.labels.has(ALLOW) && !sidecar.labels.has(ALLOW) {
+            if self.has_label(owner) && !sidecar.labels.has(ALLOW) {
                 gaps.warnings.push(incomplete(owner, &reason, REMEDY));
             }
             gaps.add(owner, reason);
@@ -126,9 +128,10 @@ impl Host<'_> {
             // A network's option promises nothing about other networks, but a label does.
             if !self.connected.contains_key(container.id.as_str()) {
                 gaps.warnings
-                    .push(ineffective(ALLOW, container, &reason, REMEDY));
-            } else if container.labels.has(ALLOW) && !is_accepted {
-                gaps.warnings.push(incomplete(container, &reason, REMEDY));
+                    .push(ineffective(ALLOW, container, &reason, REMEDY).outage());
+            } else if self.has_label(container) && !is_accepted {
+                let warning = incomplete(container, &reason, REMEDY);
+                gaps.warnings.push(warning.outage());
             }
             gaps.add(container, reason);
         }
@@ -139,7 +142,12 @@ impl Host<'_> {
 
     /// Returns whether a label or a network's option restricts who may connect to a container.
     fn has_rules(&self, container: &Container) -> bool {
-        container.labels.has(ALLOW) || self.connected.get(container.id.as_str()) == Some(&true)
+        self.has_label(container) || self.connected.get(container.id.as_str()) == Some(&true)
+    }
+
+    /// Returns whether a container or its service has the label [`ALLOW`].
+    fn has_label(&self, container: &Container) -> bool {
+        container.labels.has(ALLOW) || self.labelled_by_service.contains(container.id.as_str())
     }
 
     /// Returns the container that created a sidecar's network namespace, if it is running.
@@ -225,6 +233,7 @@ mod tests {
             networks: &networks,
             own_networks: ["web", "public"].into(),
             connected,
+            labelled_by_service: BTreeSet::new(),
         };
 
         let gaps = host.find_gaps();

@@ -16,7 +16,8 @@ use super::policy_gaps::Host;
 use crate::locals::{ById, Local, changed};
 use crate::subsystems::Subsystems;
 
-/// Identifies the containers that could not be identified when they joined, or were renamed since.
+/// Identifies the containers that could not be identified when they joined, or have another name or
+/// policy by now.
 pub(super) async fn sync(daemon: Arc<Subsystems>) {
     let mut locals = daemon.locals.subscribe();
     let mut networks = daemon.docker.networks.clone();
@@ -49,6 +50,12 @@ fn has_option(local: &Local) -> bool {
     ports.any(|port| port.access.allow.is_some())
 }
 
+/// Returns whether a container's service has the label that lists the allowed sources.
+fn has_service_label(local: &Local) -> bool {
+    let service = local.service.as_ref();
+    service.is_some_and(|policy| policy.allow.is_some())
+}
+
 /// Publishes the ways around network policy, once Docker's networks are known.
 fn report_gaps(daemon: &Subsystems, locals: &ById, source: &WarningSource) {
     let Some(networks) = daemon.docker.networks.borrow().clone() else {
@@ -64,6 +71,7 @@ fn report_gaps(daemon: &Subsystems, locals: &ById, source: &WarningSource) {
     });
 
     let connected = locals.iter().filter(|(_, one)| !one.endpoints.is_empty());
+    let labelled = locals.iter().filter(|(_, one)| has_service_label(one));
     let host = Host {
         containers: &containers,
         networks: &networks,
@@ -71,6 +79,7 @@ fn report_gaps(daemon: &Subsystems, locals: &ById, source: &WarningSource) {
         connected: connected
             .map(|(id, one)| (&**id, has_option(one)))
             .collect(),
+        labelled_by_service: labelled.map(|(id, _)| &**id).collect(),
     };
 
     // Docker's list of containers omits their capabilities.
@@ -119,7 +128,7 @@ fn report_addresses(daemon: &Subsystems, locals: &ById, assigned: &mut AssignedA
 fn identify(daemon: &Subsystems, locals: &ById, previous: &ById) {
     let mut workloads = BTreeMap::new();
     for local in changed(locals, previous) {
-        let Some(labels) = &local.labels else {
+        let (Some(labels), Some(service)) = (&local.labels, &local.service) else {
             continue;
         };
 
@@ -130,7 +139,8 @@ fn identify(daemon: &Subsystems, locals: &ById, previous: &ById) {
             {
                 daemon.gateways.verify_grants(endpoint, &request);
             }
-            workloads.insert(endpoint.clone(), Workload::new(name, labels));
+            let workload = Workload::new(name, labels).with_service(service);
+            workloads.insert(endpoint.clone(), workload);
         }
     }
 
@@ -146,7 +156,8 @@ fn ignored_labels(locals: &ById) -> Vec<Warning> {
         let name = &local.container.name;
         match &local.labels {
             Some(labels) if labels.is_image_known() => {
-                for key in Workload::ignored_labels(labels, has_option(local)) {
+                let has_other_rules = has_option(local) || has_service_label(local);
+                for key in Workload::ignored_labels(labels, has_other_rules) {
                     warnings.push(inherited_label(name, key));
                 }
             }

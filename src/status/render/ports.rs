@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_gateway::PortStatus;
 
 use super::text::{State, Text, cell, list, state_cell};
-use crate::status::{Report, plugin_commands};
+use crate::status::Report;
 
 pub(super) fn ports(report: &Report, text: &mut Text) {
     let nicknames = report.nicknames();
@@ -82,10 +82,7 @@ fn declined(report: &Report, text: &mut Text) {
     text.start_table("DECLINED  TO OPEN THEM, RUN  ON");
     for ((listed, missing), hosts) in groups {
         let all = list(listed.iter().chain(&missing)).replace(' ', ",");
-        let command = match &report.unlaunched_plugin {
-            Some(plugin) => plugin_commands::set(plugin, &format!("WEAVE_PUBLISH_PORTS={all}")),
-            None => format!("weave launch --publish-ports {all}"),
-        };
+        let command = format!("weave launch --publish-ports {all}");
         text.add_row([cell(list(missing)), cell(command), cell(list(hosts))]);
     }
 }

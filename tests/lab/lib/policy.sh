@@ -82,9 +82,9 @@ typed_in_examples() { # N COMMAND
 }
 
 # The labels that `weave policy suggest shop` must arrive at.
-has_suggestion() { # N
+has_suggestion() { # N [deploy:]
   [[ $(weave "$1" policy suggest shop | grep -v '#' | tr -d ' \n') == \
-    "services:api:labels:$ALLOW:\"web:8080\"db:labels:$ALLOW:\"api:5432\"web:labels:$ALLOW:\"none\"" ]]
+    "services:api:${2:-}labels:$ALLOW:\"web:8080\"db:${2:-}labels:$ALLOW:\"api:5432\"web:${2:-}labels:$ALLOW:\"none\"" ]]
 }
 
 # Checks the shop under enforcement, given the host of its web tier.

@@ -1,6 +1,6 @@
 //! The part of Docker's API that a catalog's socket serves.
 //!
-//! Responses are built from a [`Listing`] alone. Nothing here can reach the Engine or change state.
+//! Responses are built from a [`Listing`] and the [`Metrics`] alone. Nothing here can reach the Engine.
 
 mod events;
 mod request;
@@ -24,10 +24,13 @@ use warp::http::Method;
 use warp::http::header::{CONTENT_TYPE, HeaderValue};
 use warp::reply::{self, Reply, Response};
 use warp::{Buf, Filter};
+use weave_common::http_server::ClientProcess;
+use weave_common::task::blocking;
 
 use self::events::Subscription;
 use self::request::{ApiError, Read, Request};
-use crate::listing::Listing;
+use crate::listing::{Listed, Listing};
+use crate::metrics::{METRICS_LABEL, Metrics};
 use crate::table::LOAD_TIMEOUT;
 
 /// How long a request waits for a complete listing, because Prometheus has no timeout of its own.
@@ -46,6 +49,7 @@ pub(crate) struct Api {
     /// The current listing, or `None` while it is incomplete.
     listings: watch::Receiver<Option<Arc<Listing>>>,
     activity: Arc<Mutex<Activity>>,
+    metrics: Metrics,
 }
 
 #[derive(Debug, Default)]
@@ -55,10 +59,11 @@ struct Activity {
 }
 
 impl Api {
-    pub(crate) fn new(listings: watch::Receiver<Option<Arc<Listing>>>) -> Self {
+    pub(crate) fn new(listings: watch::Receiver<Option<Arc<Listing>>>, metrics: Metrics) -> Self {
         Self {
             listings,
             activity: Arc::default(),
+            metrics,
         }
     }
 
@@ -69,11 +74,12 @@ impl Api {
         let request = warp::method().and(warp::path::full()).and(query);
         let body = warp::body::stream().then(discard).untuple_one();
 
-        let respond = move |method: Method, path: FullPath, query: String| {
+        let respond = move |method: Method, path: FullPath, query: String, client| {
             let request = Request::parse(&method, path.as_str(), &query);
-            api.clone().respond(request)
+            api.clone().respond(request, client)
         };
-        request.and(body).then(respond).boxed()
+        let client = warp::ext::optional::<ClientProcess>();
+        request.and(client).and(body).then(respond).boxed()
     }
 
     /// Refuses further lists, and waits until clients have stopped inspecting.
@@ -94,12 +100,16 @@ impl Api {
         }
     }
 
-    async fn respond(self, request: Result<Request, ApiError>) -> Response {
+    async fn respond(
+        self,
+        request: Result<Request, ApiError>,
+        client: Option<ClientProcess>,
+    ) -> Response {
         let response = match request {
             Ok(Request::Ping) => Ok("OK".into_response()),
             Ok(Request::Version) => Ok(json_response(&views::version())),
             Ok(Request::Events(filters)) => Ok(events(Subscription::new(self.listings, filters))),
-            Ok(Request::Read(read)) => self.read(read).await,
+            Ok(Request::Read(read)) => self.read(read, client).await,
             Err(error) => Err(error),
         };
 
@@ -109,7 +119,11 @@ impl Api {
         response
     }
 
-    async fn read(mut self, read: Read) -> Result<Response, ApiError> {
+    async fn read(
+        mut self,
+        read: Read,
+        client: Option<ClientProcess>,
+    ) -> Result<Response, ApiError> {
         let listing = match timeout(WAIT_TIMEOUT, self.listings.wait_for(Option::is_some)).await {
             Ok(Ok(listing)) => listing.clone(),
             _ => None,
@@ -127,11 +141,19 @@ impl Api {
         let network = &listing.network;
         let value = match read {
             Read::Containers { filters, limit } => {
-                let summaries = views::select(&listing, &filters, limit).await.into_iter();
+                let selected = if filters.requires_label(METRICS_LABEL) {
+                    let daemons = blocking(move || self.metrics.list(client)).await;
+                    let mut daemons = daemons.map_err(|e| ApiError::Metrics(e.to_string()))?;
+                    daemons.retain(|one| filters.selects(&one.entry, network));
+                    daemons.truncate(limit);
+                    daemons
+                } else {
+                    views::select(&listing, &filters, limit).await
+                };
+
                 let network = network.clone();
-                return Ok(array(
-                    summaries.map(move |one| views::summary(&one, &network)),
-                ));
+                let summary = move |one: Arc<Listed>| views::summary(&one, &network);
+                return Ok(array(selected.into_iter().map(summary)));
             }
             Read::Container(id) => views::inspect(&listing, &id)?,
             Read::Networks => json!([views::network(network)]),

@@ -60,6 +60,8 @@ pub(super) enum ApiError {
     Unsupported(&'static str, String),
     #[error("the catalog is not complete yet; try again, or see `weave status`")]
     Loading,
+    #[error("cannot offer the metrics in the client's network namespace: {0}; try again")]
+    Metrics(String),
 }
 
 /// The values of each filter. A container must match all labels, and one value of every other.
@@ -136,7 +138,7 @@ impl ApiError {
             Self::Ambiguous(_) | Self::InvalidFilter(_) | Self::Unsupported(..) => {
                 StatusCode::BAD_REQUEST
             }
-            Self::Loading => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Loading | Self::Metrics(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 }
@@ -169,6 +171,12 @@ impl Filters {
             filters.name = Some(regex.map_err(|e| ApiError::InvalidFilter(e.to_string()))?);
         }
         Ok(filters)
+    }
+
+    /// Returns whether only containers with the label `key` can pass.
+    pub(super) fn requires_label(&self, key: &str) -> bool {
+        let mut labels = self.values.get("label").into_iter().flatten();
+        labels.any(|filter| filter.split('=').next() == Some(key))
     }
 
     /// Returns whether a container on `network` passes the filters.

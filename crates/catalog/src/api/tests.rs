@@ -38,7 +38,7 @@ struct Fixture {
 impl Fixture {
     fn loading() -> Self {
         let (listing, listings) = watch::channel(None);
-        let api = Api::new(listings);
+        let api = Api::new(listings, Metrics::default());
         Self { api, listing }
     }
 
@@ -321,7 +321,7 @@ async fn a_change_that_is_undone_between_two_events_has_one() {
 #[tokio::test]
 async fn events_are_chunked_and_end_only_with_the_socket() {
     let root = tempfile::tempdir().unwrap();
-    let socket = Socket::open(root.path(), "web").unwrap();
+    let socket = Socket::open(root.path(), "web", Metrics::default()).unwrap();
     socket.set_listing(Some(listing_of(&[web()])));
 
     let mut client = UnixStream::connect(&socket.path).await.unwrap();
@@ -346,7 +346,7 @@ async fn events_are_chunked_and_end_only_with_the_socket() {
 #[tokio::test]
 async fn idle_connections_close_with_their_socket_and_get_no_stale_list() {
     let root = tempfile::tempdir().unwrap();
-    let socket = Socket::open(root.path(), "web").unwrap();
+    let socket = Socket::open(root.path(), "web", Metrics::default()).unwrap();
     socket.set_listing(Some(listing_of(&[web()])));
     let mut client = UnixStream::connect(&socket.path).await.unwrap();
     client
@@ -363,7 +363,7 @@ async fn idle_connections_close_with_their_socket_and_get_no_stale_list() {
 #[tokio::test]
 async fn idle_subscribers_do_not_block_the_socket() {
     let root = tempfile::tempdir().unwrap();
-    let socket = Socket::open(root.path(), "web").unwrap();
+    let socket = Socket::open(root.path(), "web", Metrics::default()).unwrap();
     let mut idle = Vec::new();
     for _ in 0..200 {
         let mut client = UnixStream::connect(&socket.path).await.unwrap();
@@ -380,7 +380,7 @@ async fn idle_subscribers_do_not_block_the_socket() {
 #[tokio::test]
 async fn a_client_can_finish_its_request_before_it_is_refused() {
     let root = tempfile::tempdir().unwrap();
-    let socket = Socket::open(root.path(), "web").unwrap();
+    let socket = Socket::open(root.path(), "web", Metrics::default()).unwrap();
     let mut client = UnixStream::connect(&socket.path).await.unwrap();
 
     // The body exceeds the socket's buffer, so writing it succeeds only if it is read.
@@ -397,7 +397,7 @@ async fn a_client_can_finish_its_request_before_it_is_refused() {
 #[tokio::test]
 async fn a_request_without_a_path_is_refused() {
     let root = tempfile::tempdir().unwrap();
-    let socket = Socket::open(root.path(), "web").unwrap();
+    let socket = Socket::open(root.path(), "web", Metrics::default()).unwrap();
     let mut client = UnixStream::connect(&socket.path).await.unwrap();
     let request = b"CONNECT docker:1 HTTP/1.1\r\nConnection: close\r\n\r\n";
     client.write_all(request).await.unwrap();

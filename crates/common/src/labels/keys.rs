@@ -17,10 +17,10 @@ macro_rules! keys {
 keys! {
     /// The container label that lists further addresses from which the container may send.
     ADDRESSES = "works.weave.addresses" in [ContainerLabel];
-    /// The container label and network option that lists the allowed sources.
-    ALLOW = "works.weave.allow" in [ContainerLabel, NetworkOption];
-    /// The container label and network option that records denials instead of enforcing them.
-    AUDIT = "works.weave.audit" in [ContainerLabel, NetworkOption];
+    /// The label and network option that lists the allowed sources.
+    ALLOW = "works.weave.allow" in [ContainerLabel, ServiceLabel, NetworkOption];
+    /// The label and network option that records denials instead of enforcing them.
+    AUDIT = "works.weave.audit" in [ContainerLabel, ServiceLabel, NetworkOption];
     /// The network option that lists the prefixes of the labels to publish.
     CATALOG = "works.weave.catalog" in [NetworkOption];
     /// The option that, if false, leaves the DNS queries of a network's containers to Docker.
@@ -88,7 +88,8 @@ impl Place {
             Self::EndpointOption => "on an endpoint, with `driver-opt`",
             Self::NetworkOption => "on a Weave Net network, with `--opt`",
             Self::IpamOption => "with `--ipam-opt`",
-            Self::ForeignOption | Self::NetworkLabel | Self::ServiceLabel => {
+            Self::ServiceLabel => "on a service, with `deploy.labels` or `--label`",
+            Self::ForeignOption | Self::NetworkLabel => {
                 unreachable!("no key has an effect as a {self:?}")
             }
         }

@@ -79,9 +79,29 @@ impl Engine {
         actions: &[&str],
         period: Duration,
     ) -> Result<Vec<Event>, EngineError> {
-        let now = SystemTime::now();
-        let path = events_path(&["container"], actions, now - period);
-        let path = format!("{path}&until={}", unix_time(now));
+        let since = SystemTime::now() - period;
+        self.events_since("container", actions, since).await
+    }
+
+    /// Returns when the plugin with this ID was last disabled, if the Engine still remembers that.
+    ///
+    /// # Errors
+    /// Fails if the Engine does not respond.
+    pub async fn last_disabled(&self, plugin: &str) -> Result<Option<SystemTime>, EngineError> {
+        let since = UNIX_EPOCH + Duration::from_secs(1);
+        let events = self.events_since("plugin", &["disable"], since).await?;
+        let last = events.iter().rfind(|event| event.actor.id == plugin);
+        Ok(last.map(|event| UNIX_EPOCH + Duration::from_nanos(event.time)))
+    }
+
+    async fn events_since(
+        &self,
+        kind: &str,
+        actions: &[&str],
+        since: SystemTime,
+    ) -> Result<Vec<Event>, EngineError> {
+        let path = events_path(&[kind], actions, since);
+        let path = format!("{path}&until={}", unix_time(SystemTime::now()));
 
         let read = async {
             let response = self.open(Method::GET, &path, JSON, Bytes::new()).await?;

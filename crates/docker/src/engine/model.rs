@@ -376,6 +376,8 @@ pub struct Plugin {
     pub enabled: bool,
     /// The settings that `docker plugin set` changes.
     pub settings: PluginSettings,
+    /// The name in a registry from which it was installed; empty if it was created locally.
+    pub plugin_reference: String,
     /// The plugin's manifest, in the format of `config.json`.
     pub config: Value,
 }

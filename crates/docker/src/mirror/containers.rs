@@ -435,6 +435,11 @@ impl Containers {
         self.tasks.is_some()
     }
 
+    /// Returns swarm's tasks on this node, if they are known.
+    pub fn tasks(&self) -> Option<&Tasks> {
+        self.tasks.as_deref()
+    }
+
     /// Returns the task that a container runs, if any.
     pub fn task(&self, container: &Container) -> Option<&Task> {
         let task = self

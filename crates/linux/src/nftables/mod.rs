@@ -464,6 +464,18 @@ impl Batch {
         self.elements(NFT_MSG_NEWSETELEM, set, &encode_elements(elements));
     }
 
+    /// Adds keys to a dynamic set, as its rules would. They expire after `timeout`.
+    pub fn add_expiring(&mut self, set: &str, keys: &[Vec<u8>], timeout: Duration) {
+        let mut elements = Vec::new();
+        for key in keys {
+            let element = Attributes::new()
+                .nested(NFTA_SET_ELEM_KEY, &value(key))
+                .bytes(NFTA_SET_ELEM_TIMEOUT, &milliseconds(timeout));
+            elements.push(element.0);
+        }
+        self.elements(NFT_MSG_NEWSETELEM, set, &elements);
+    }
+
     /// Deletes elements from a set or map. All of them must exist.
     pub fn delete_elements(&mut self, set: &str, elements: &[Element]) {
         self.elements(NFT_MSG_DELSETELEM, set, &encode_elements(elements));

@@ -1109,6 +1109,7 @@ impl MeshState {
             }
             // A reboot within the usual delay would leave this host waiting for the peer.
             (Kind::LEAVING, _) => self.persist_at = Some(now),
+            (Kind::STOPPING, _) => self.deliver_replicas(owner),
             (Kind::PAIRING, _) => self.handle_pairing_record(owner, value),
             (Kind::LAPSED, _) => self.lapsed.handle_record(owner, value),
             _ => {}

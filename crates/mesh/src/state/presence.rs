@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use bytes::Bytes;
 use tracing::debug;
 use weave_common::types::PeerId;
 
@@ -10,7 +11,7 @@ use crate::gossip::records::LinkInfo;
 use crate::gossip::replica::Visible;
 use crate::peers::PathCondition;
 use crate::standing::Standing;
-use crate::{Kind, MeshEvent};
+use crate::{Key, Kind, MeshEvent, Presence};
 
 impl MeshState {
     /// Returns the events that bring a new subscriber up to date.
@@ -41,7 +42,23 @@ impl MeshState {
         }
     }
 
-    fn deliver_replicas(&mut self, peer: PeerId) {
+    /// Announces that this daemon is about to stop. The other peers then suspect its replicas, and it
+    /// suspects theirs. The announcement ends with the daemon.
+    pub fn announce_stop(&mut self, now: Instant) {
+        self.publish_own(stopping_key(), Some(Bytes::new()), now);
+        for peer in Vec::from_iter(self.peers.reachable().keys().copied()) {
+            self.deliver_replicas(peer);
+        }
+    }
+
+    /// Returns whether the traffic between this peer and another is about to stop.
+    fn is_draining(&self, peer: PeerId) -> bool {
+        let key = stopping_key();
+        let mut ends = [peer, self.config.id].into_iter();
+        ends.any(|end| self.replica.get(end, &key).is_some())
+    }
+
+    pub(super) fn deliver_replicas(&mut self, peer: PeerId) {
         for event in self.record_events(peer) {
             if matches!(&event, MeshEvent::Records { kind, .. } if kind.describes_replicas()) {
                 self.actions.event(event);
@@ -102,11 +119,18 @@ impl MeshState {
             return None;
         }
 
+        // The status must not report a fault of replicas that still serve.
+        let mut presence = self.peers.presence(owner, kind, visible.is_stale);
+        let steers_clients = kind.describes_replicas() && kind != Kind::PLACEMENT;
+        if presence == Presence::Reachable && steers_clients && self.is_draining(owner) {
+            presence = Presence::Suspected;
+        }
+
         Some(MeshEvent::Records {
             owner,
             kind,
             records: visible.records,
-            presence: self.peers.presence(owner, kind, visible.is_stale),
+            presence,
         })
     }
 
@@ -201,4 +225,8 @@ impl MeshState {
                 && self.replica.get(witness, &key).is_some_and(confirms)
         })
     }
+}
+
+fn stopping_key() -> Key {
+    Key::new(Kind::STOPPING, Bytes::new())
 }

@@ -49,7 +49,7 @@ use weave_linux::nftables::{
 use self::chains::Chains;
 use self::packet::{Direction, versions};
 pub(super) use self::peers::encode;
-pub(super) use self::replies::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
+pub(super) use self::replies::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT, record_sockets};
 use super::compiler::PortRules;
 
 /// The verdict maps that dispatch by input and by output port.

@@ -9,11 +9,13 @@
 //! open after a grant has ended, or open it to the next holder of the client's address. The sets
 //! `listening` and `served` therefore remember where the container is the server.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use weave_linux::ip_version::IpVersion;
 use weave_linux::nftables::packet::{ACK, FIN, RST, SYN, TCP, UDP};
-use weave_linux::nftables::{Batch, Element, Field, KeyType, Rule};
+use weave_linux::nftables::{Batch, Element, Field, KeyType, Rule, octets};
 
 use super::chains::Chains;
 use super::count;
@@ -22,6 +24,7 @@ use super::peers::Peers;
 use crate::compiler::{Filter, PortRules};
 use crate::counters::Reason;
 use crate::rule::Protocol;
+use crate::transition::Outgoing;
 
 /// How long an established TCP connection may be idle. This is conntrack's default.
 pub(crate) const TCP_TIMEOUT: Duration = Duration::from_secs(5 * 24 * 3600);
@@ -109,6 +112,46 @@ pub(super) fn add_shared_sets(batch: &mut Batch) {
     });
     batch.add_set(WITH_PORTS, KeyType::Protocol);
     batch.add_elements(WITH_PORTS, &protocols);
+}
+
+/// Records what the rules of a port would have, if it had had them since its container started.
+pub(crate) fn record_sockets(
+    batch: &mut Batch,
+    name: &str,
+    port: &PortRules,
+    listening: &BTreeSet<SocketAddr>,
+    outgoing: &[Outgoing],
+) {
+    // Each part of a key is padded to four bytes.
+    let encode = |socket: &SocketAddr| {
+        [
+            &octets(socket.ip())[..],
+            &socket.port().to_be_bytes(),
+            &[0; 2],
+        ]
+        .concat()
+    };
+
+    for ip in versions(port) {
+        let replies = Replies::new(name, port, ip);
+        let listeners = listening.iter().filter(|socket| ip.has(socket.ip()));
+        let keys = Vec::from_iter(listeners.map(encode));
+        batch.add_expiring(&replies.set(Set::Listening), &keys, TCP_TIMEOUT);
+
+        // The rules decide which of the two bindings applies to the peer.
+        let mut keys = Vec::new();
+        for one in outgoing.iter().filter(|one| ip.has(one.own.ip())) {
+            for mac in one
+                .peer_mac
+                .map(|mac| mac.octets())
+                .into_iter()
+                .chain([[0; 6]])
+            {
+                keys.push([&mac[..], &[0; 2], &encode(&one.peer), &encode(&one.own)].concat());
+            }
+        }
+        batch.add_expiring(&replies.set(Set::Connections), &keys, TCP_TIMEOUT);
+    }
 }
 
 /// Returns the dynamic sets that a port needs.

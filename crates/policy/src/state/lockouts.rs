@@ -68,7 +68,8 @@ impl PolicyState {
         }
 
         let remedy = format!(
-            "correct {ALLOW} and recreate the container; if the denial is intended, stop the client"
+            "correct {ALLOW} on the service, or recreate the container with a correct one; if the \
+             denial is intended, stop the client"
         );
         let warning = |(subject, message)| {
             Warning::new(Code::POLICY_LOCKOUT, message, &remedy)

@@ -2,17 +2,18 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use weave_common::types::{EndpointId, PeerId, SegmentId};
+use weave_common::types::{EndpointId, Mac, PeerId, SegmentId};
 use weave_datapath::port_name;
 use weave_mesh::Presence;
+use weave_network::EndpointPort;
 
 use super::{Local, PolicyState, Segment};
 use crate::parties::{Parties, Query};
 use crate::party::{Decision, Guard, Mode, Party, Verdict};
-use crate::rule::{Source, Traffic};
+use crate::rule::{Protocol, Source, Traffic};
 
 impl PolicyState {
     /// Returns whether the kernel needs the table.
@@ -132,6 +133,31 @@ impl PolicyState {
             verdict: Verdict::Allowed,
             reason: reason.to_owned(),
         }
+    }
+
+    /// Returns whether the rules deny a connection for certain. They also deny a client on the segment
+    /// whose name has not arrived yet, but may allow it in a moment.
+    pub(crate) fn is_revoked(&self, port: &EndpointPort, from: IpAddr, to: SocketAddr) -> bool {
+        let parties = self.parties_of(&port.segment);
+        let is_known = match self.holder(&parties, from) {
+            // The host's own endpoints have no name.
+            Some(client) => client.identity.is_some() || client.has_ranges,
+            None => !port.subnets.iter().any(|subnet| subnet.contains(&from)),
+        };
+
+        // A container's connections to itself do not pass its port.
+        let traffic = Traffic::Port(Protocol::Tcp, to.port());
+        let guard = self.holder(&parties, to.ip()).and_then(|own| own.guard);
+        is_known
+            && !from.is_loopback()
+            && !port.addresses.contains(&from)
+            && guard.is_some_and(|guard| guard.mode == Mode::Enforce)
+            && self.decide(&port.segment, from, to.ip(), traffic).verdict == Verdict::Denied
+    }
+
+    /// Returns the MAC address of the endpoint that has an address.
+    pub(crate) fn mac_of(&self, segment: &SegmentId, address: IpAddr) -> Option<Mac> {
+        Some(self.holder(&self.parties_of(segment), address)?.mac)
     }
 
     /// Returns the endpoints of a segment. Without local ones, they have to be decoded first.

@@ -4,7 +4,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use weave_docker::data_root::DataRoot;
 use weave_docker::engine::{self, Engine, EngineError, dockerd, found};
 use weave_docker::mirror::Container;
-use weave_labels::service_labels::MislabelledTasks;
+use weave_docker::task_store::{self, TASK_DATABASE};
 use weave_plugin::default_network::LEGACY_DRIVERS;
 use weave_plugin::next_start::{Host, Refusal};
 
@@ -26,7 +26,7 @@ pub(super) async fn find(upgrade: &Upgrade<'_>) -> Result<Vec<Harm>, CommandErro
     let host = Host {
         networks: &networks,
         own_networks: own.map(|one| one.id.as_str()).collect(),
-        tasks: &MislabelledTasks::read(&data_root.resolve(paths))?,
+        tasks: &task_store::read(&data_root.resolve(paths).join(TASK_DATABASE))?,
         defaults: defaults.as_ref().map_err(String::as_str),
     };
 

@@ -21,7 +21,7 @@ registry_up
 # As on Debian and Ubuntu.
 on 2 mount -o remount,noexec /run
 
-scenario 'a mistyped password is in the log, with a remedy that needs only Docker'
+scenario 'a mistyped password is in the log, with a remedy'
 readme_follow 'Install the plugin' >/dev/null
 mesh_ready 2
 for number in 1 2; do lab plugin $number disable -f; done
@@ -32,10 +32,7 @@ wait_for 20 docker_log 2 'outage began (host-shut-out)'
 line=$(docker_log 2 'outage began (host-shut-out)')
 assert_contains "$line" 'the passwords differ'
 assert_contains "$line" "$WEAVE help host-shut-out"
-assert_omits launch echo "$line"
-assert_omits launch weave 2 status hosts
-remedy=$(warnings_with 2 host-shut-out | grep -o '`[^`]*docker plugin disable[^`]*' | sed -n '1s/`//p')
-typed 2 "SECRET=a-long-enough-password; $remedy" >/dev/null
+typed 2 "WEAVE_PASSWORD=a-long-enough-password $WEAVE launch" >/dev/null
 mesh_ready 2
 
 scenario 'the command needs no installation'
@@ -46,9 +43,36 @@ run 2 client web
 run 1 server web
 wait_for 20 weave 2 trace client server
 
-scenario 'a setting changes'
+scenario 'a setting changes without a restart, and nothing else does'
+set_on_plugin 1 WEAVE_PUBLISH_PORTS=80
+wait_for 20 prints 80 setting 1 WEAVE_PUBLISH_PORTS
+other_settings() { report 1 | jq -c '[.settings[] | select(.setting | test("PUBLISH_PORTS|STATUS_ADDR") | not) | .value], .proxy, .plugin_sockets'; }
+before=$(other_settings) daemon=$(daemon_pid 1)
 readme_only_host=1 readme_follow 'Change a setting' >/dev/null
-wait_for 10 prints '80 443' setting 1 WEAVE_PUBLISH_PORTS
+prints '80 443' setting 1 WEAVE_PUBLISH_PORTS
+for address in $UNDERLAY.1:6790 0.0.0.0:6790; do
+  weave 1 launch --status-addr "$address" >/dev/null
+  router curl -sf --noproxy '*' $UNDERLAY.1:6790/healthz >/dev/null
+done
+assert_refused 7 on 1 curl -sS 127.0.0.1:6782/healthz
+weave 1 launch --unset status-addr >/dev/null
+on 1 curl -sf 127.0.0.1:6782/healthz >/dev/null
+assert_eq "$(daemon_pid 1) $(other_settings)" "$daemon $before" 'the daemon and its other settings'
+assert_omits '^weave$' d 1 network ls --format '{{.Name}}'
+
+scenario 'the later of `weave launch` and `docker plugin set` wins'
+restart_plugin 1
+wait_for 20 prints '80 443' setting 1 WEAVE_PUBLISH_PORTS
+set_on_plugin 1 WEAVE_PUBLISH_PORTS=80
+wait_for 20 prints 80 setting 1 WEAVE_PUBLISH_PORTS
+readme_only_host=1 readme_follow 'Change a setting' >/dev/null
+for _ in 1 2; do
+  set_on_plugin 1 WEAVE_DNS_TTL=2
+  wait_for 20 prints '80 443' setting 1 WEAVE_PUBLISH_PORTS
+done
+has_warning 1 setting-invalid WEAVE_PUBLISH_PORTS
+weave 1 launch >/dev/null
+has_no_warning 1 setting-invalid
 
 scenario 'the outage is logged once at its beginning and at its end, despite the restart'
 wait_for 50 docker_log 2 'outage ended (host-shut-out)'
@@ -72,33 +96,43 @@ wait_for 30 docker_log 2 'outage began (host-isolated)'
 on 2 nft delete table inet wall
 wait_for 30 has_connections 2 1
 
-scenario 'an upgrade keeps the settings, and replaces the command'
+scenario 'an upgrade that cannot be downloaded or run changes nothing'
+daemon=$(daemon_pid 1)
+assert_exit 1 'could not be downloaded' weave 1 upgrade $REGISTRY/weaveworks/net-plugin:mistyped
+mkdir -p "$WORK/next/rootfs"
+cp "$BUNDLE/config.json" "$WORK/next/"
+install /bin/false "$WORK/next/rootfs/weave"
+push_plugin "$WORK/next"
+assert_exit 1 'cannot be run' weave 1 upgrade
+assert_eq "$(daemon_pid 1) $(d 1 plugin ls --format '{{.Name}}')" "$daemon weave:latest"
+
+scenario 'an upgrade keeps the alias and the settings, and outlasts a reboot'
 push_next_build
+weave 1 upgrade --dry-run >/dev/null
+assert_eq "$(daemon_pid 1)" "$daemon" 'the daemon after a dry run'
 readme_only_host=1 readme_follow 'Upgrade the plugin' >/dev/null
-wait_for 10 on 1 cmp $WEAVE "$NEXT_BUILD"
+runs_program 1 "$NEXT_BUILD"
+on 1 cmp $WEAVE "$NEXT_BUILD"
+assert_eq "$(d 1 plugin ls --format '{{.Name}} {{.Enabled}}')" 'weave:latest true'
+assert_eq "$(weave 1 upgrade --json | jq .changed)" false 'whether a second upgrade changes anything'
+lab reboot 1
 mesh_ready 2
+runs_program 1 "$NEXT_BUILD"
 assert_eq "$(setting 1 WEAVE_PUBLISH_PORTS)" '80 443'
+wait_for 60 d 1 start server
 
 scenario '`weave stop` and `weave launch` know the alias'
 weave 2 stop
 prints false d 2 plugin inspect -f '{{.Enabled}}' weave
-assert_exit 3 'to start it, run: docker plugin enable' weave 2 status
+assert_exit 3 'to start it, run: weave launch' weave 2 status
 assert_exit 3 '`: client' weave 2 status
 d 2 plugin create spare "$WORK/next" >/dev/null
-assert_exit 1 'installed more than once' launch 2
-d 2 plugin enable weave >/dev/null
-launch 2 --nickname second >/dev/null
+launch 2 --plugin --nickname second >/dev/null
 d 2 plugin rm spare >/dev/null
 assert_eq "$(d 2 plugin ls --format '{{.Name}} {{.Enabled}}')" 'weave:latest true'
 mesh_ready 2
 assert_reachable_again 2 client "$(address 1 server web)"
 run 2 local weave
-
-scenario 'after a launch, remedies use it'
-weave 2 stop
-assert_exit 3 'to start it, run: weave launch' weave 2 status
-launch 2 >/dev/null
-prints null jq .unlaunched_plugin <(report 2)
 
 launch_down
 rm -rf "${WORK:?}/next"

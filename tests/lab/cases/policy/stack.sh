@@ -16,7 +16,7 @@ cp -rT "$REPO/examples" "$WORK/examples"
 swarm_up 2
 for number in 1 2; do readme_prepare $number; done
 readme_follow 'Audit in a swarm'
-wait_for 60 has_suggestion 1
+wait_for 60 has_suggestion 1 deploy:
 
 # A node deletes the network with its last task. Swarm then retries a start that was under way, and
 # Engine 28 can leave that container running without a sandbox.
@@ -41,11 +41,11 @@ assert_exit 4 'nothing in the network option `proxy:80` matches' weave 2 trace i
 wait_for 20 eval '[[ $(weave 2 trace intruder backend:80 || true) == *"no response, as expected"* ]]'
 assert_denied 2 "$(task_container 2 intruder)" tcp "$(vip backend)" 80
 
-# A label on the service would leave its tasks open, so even a worker refuses them.
+# Outbound policy on the service would leave its tasks unrestricted, so even a worker refuses them.
 d 1 service create -d --no-resolve-image --name misplaced --network public --restart-condition none \
-  --constraint node.role==worker --label "$ALLOW=none" lab >/dev/null
+  --constraint node.role==worker --label works.weave.egress=none lab >/dev/null
 has_task_error() { d 1 service ps --no-trunc "$1" | matches -F "$2"; } # SERVICE TEXT
-wait_for 60 has_task_error misplaced "the label $ALLOW has no effect on service misplaced; set"
+wait_for 60 has_task_error misplaced 'the label works.weave.egress has no effect on service misplaced; set'
 wait_for 5 has_warning 1 label-unknown 'has no effect on service misplaced'
 
 # A swarm creates a network whatever its options are, so the mistake must show elsewhere.
