@@ -1,4 +1,4 @@
-# The reverse proxy. See ../../../docs/guides/production.md.
+# The reverse proxy. See ../../../docs/guides/production-standalone.md.
 name: edge
 services:
   traefik:

@@ -28,11 +28,12 @@ services:
     networks: [web]
     labels:
       works.weave.publish: "80, 443"
-      works.weave.allow: "*:80, *:443"
       # A container on an internal network needs this label to publish a port.
       works.weave.egress: none
     deploy:
       mode: global
+      labels:
+        works.weave.allow: "*:80, *:443"
 
 # Swarm cannot change a config or a secret. After changing a file, raise the number in its name.
 configs:
@@ -49,12 +50,14 @@ secrets:
     file: key.pem
 
 networks:
-  # The sites join this network, and Traefik finds them in its catalog.
+  # The sites join this network, and Traefik and Prometheus find them in its catalog.
   web:
     name: web
     internal: true
     driver: weave:latest
     driver_opts:
-      works.weave.catalog: traefik.
+      works.weave.catalog: traefik.,prometheus.
+      # A service without a label of its own admits only its stack, and so no other customer.
+      works.weave.allow: ./*
     ipam:
       driver: weave:latest

@@ -1,4 +1,4 @@
-# Prometheus, with Weave Net's alert rules. See ../../../docs/guides/production.md.
+# Prometheus, with Weave Net's alert rules. See ../../../docs/guides/production-standalone.md.
 name: monitoring
 services:
   prometheus:
@@ -11,17 +11,15 @@ services:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../../monitoring/alerts.yml:/etc/prometheus/alerts.yml:ro
       - data:/prometheus
-    networks: [web, metrics]
+    networks: [web]
     labels:
       works.weave.publish: "127.0.0.1:9090:9090"
       # This is how the host appears when it connects to 127.0.0.1.
       works.weave.allow: "169.254.64.1:9090"
-      # List your Alertmanager here, unless it is on one of these networks.
+      # List your Alertmanager here, unless it is on the network `web`.
       works.weave.egress: none
 volumes:
   data:
 networks:
   web:
-    external: true
-  metrics:
     external: true

@@ -1,5 +1,5 @@
 # A site and its database. The file .env says which of them run on this host. See
-# ../../../docs/guides/production.md.
+# ../../../docs/guides/production-standalone.md.
 name: shop
 services:
   api:

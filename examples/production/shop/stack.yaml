@@ -22,9 +22,12 @@ services:
       - traefik.enable=true
       - traefik.http.routers.${SITE}.rule=Host(`${SITE}.example.com`) && !Path(`/metrics`)
       - traefik.http.services.${SITE}.loadbalancer.server.port=8080
-      - works.weave.allow=edge/traefik:8080
+      - prometheus.port=8080
       - works.weave.egress=payments.example.com:443
     deploy:
+      # Changing these labels restarts nothing.
+      labels:
+        - works.weave.allow=edge/traefik:8080, monitoring/prometheus:8080
       replicas: 2
       placement:
         max_replicas_per_node: 1
@@ -37,8 +40,11 @@ services:
 
   db:
     image: postgres:17
+    command: [postgres, -c, hba_file=/pg_hba.conf]
     environment:
       POSTGRES_PASSWORD_FILE: /run/secrets/db_password
+    configs:
+      - {source: pg_hba, target: /pg_hba.conf}
     secrets: [db_password]
     healthcheck:
       test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres]
@@ -46,12 +52,18 @@ services:
       start_period: 60s
     volumes:
       - data:/var/lib/postgresql/data
-    labels:
-      - works.weave.allow=./api:5432
     deploy:
+      labels:
+        - works.weave.allow=./*:5432
       # The volume exists on one node only. Anywhere else, the database would start empty.
       placement:
         constraints: [node.hostname == host3]
+
+# Swarm cannot change a config. After changing the file, raise the number in its name.
+configs:
+  pg_hba:
+    name: ${SITE}_pg_hba_1
+    file: pg_hba.conf
 
 secrets:
   db_password:

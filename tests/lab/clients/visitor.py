@@ -3,7 +3,7 @@
 visitor.py STOP HOST TIMEOUT ADDRESS...
 
 The variable INTERVAL selects another interval, in seconds. CERTIFICATE selects HTTPS, and names the
-file of the certificate to expect.
+file of the certificate to expect. With DURATIONS, each line ends with the request's duration in seconds.
 
 Takes the addresses in turn, and does not wait for a response before the next request. Prints the time
 at which each request began, and then `ok` and the response, or else the error.
@@ -36,6 +36,8 @@ def request(host, timeout, address):
         result = f"ok {body}" if response.status == 200 else f"status {response.status} from {address}"
     except (OSError, http.client.HTTPException) as error:
         result = f"{error!r} from {address}"
+    if "DURATIONS" in os.environ:
+        result += f" {time.time() - began:.3f}"
     os.write(sys.stdout.fileno(), f"{began:.2f} {result}\n".encode())
 
 

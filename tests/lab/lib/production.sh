@@ -1,12 +1,11 @@
-# Hosts for docs/guides/production.md. Source after hosts.sh.
+# Hosts for the production guides. Source after hosts.sh.
 # shellcheck shell=bash
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
-document=$REPO/docs/guides/production.md
 
 # Unpacks Debian's PostgreSQL, Python and psycopg once, and prints the directory.
 debian_root() (
-  local root=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}/production applet
+  local root=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}/production-2 applet
   # Two cases may need it at the same time.
   mkdir -p "${root%/*}"
   exec 9>"$root.lock"
@@ -24,17 +23,18 @@ debian_root() (
     # psycopg is installed already.
     install /dev/stdin "$root/usr/bin/pip" <<<'#!/bin/sh'
 
-    install /dev/stdin "$root/start-postgres" <<'END'
+    install /dev/stdin "$root/usr/bin/docker-entrypoint.sh" <<'END'
 #!/bin/sh -e
-chown postgres "$PGDATA"
+[ "$1" = postgres ] || exec "$@"
+chown -R postgres "$PGDATA"
 chmod 700 "$PGDATA"
 as_postgres='/usr/bin/setpriv --reuid postgres --regid postgres --clear-groups'
 if [ ! -e "$PGDATA/PG_VERSION" ]; then
-  echo "$POSTGRES_PASSWORD" >/tmp/password
+  echo "${POSTGRES_PASSWORD:-$(cat "$POSTGRES_PASSWORD_FILE")}" >/tmp/password
   $as_postgres initdb --pwfile /tmp/password --no-sync
   echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
 fi
-exec $as_postgres postgres -h '*' -c jit=off
+exec $as_postgres "$@" -h '*' -c jit=off
 END
     # psycopg finds libpq through the linker's cache.
     chroot "$root" /sbin/ldconfig
@@ -48,8 +48,8 @@ shop_images() { # N
   local path='ENV PATH=/usr/lib/postgresql/15/bin:/usr/bin:/bin'
   tar -C "$(debian_root)" -c . | d "$1" import --change "$path" - python:3.13-slim >/dev/null
   d "$1" create --name base python:3.13-slim true >/dev/null
-  d "$1" commit --change 'ENV PGDATA=/var/lib/postgresql/data' --change 'CMD ["/start-postgres"]' \
-    --change 'STOPSIGNAL SIGINT' base postgres:17 >/dev/null
+  d "$1" commit --change 'ENV PGDATA=/var/lib/postgresql/data' --change 'CMD ["postgres"]' \
+    --change 'ENTRYPOINT ["docker-entrypoint.sh"]' --change 'STOPSIGNAL SIGINT' base postgres:17 >/dev/null
   d "$1" rm base >/dev/null
 }
 
@@ -76,8 +76,17 @@ production_up() {
   done
 
   for number in 1 2; do program_image $number traefik:v3.7 "$TOOLS/conda/bin/traefik"; done
-  program_image 1 prom/prometheus:v3 prometheus \
+  prometheus_image 1
+}
+
+prometheus_image() { # N
+  program_image "$1" prom/prometheus:v3 prometheus \
     '["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]'
+}
+
+ask_prometheus() { on 1 curl -sf --max-time 10 "http://127.0.0.1:9090/api/v1/$1"; } # PATH
+scraped_targets() {
+  ask_prometheus targets | jq -r '[.data.activeTargets[] | "\(.labels.job):\(.health)"] | group_by(.) | map("\(length) \(.[0])") | join(", ")'
 }
 
 # Runs a command of the guide. A host cannot enter another, so each side of an `ssh` runs from here.

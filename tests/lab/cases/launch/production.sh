@@ -1,15 +1,12 @@
 #!/usr/bin/env bash
-# Follows docs/guides/production.md with the real Traefik, Prometheus and PostgreSQL, under a steady
+# Follows docs/guides/production-standalone.md with the real Traefik, Prometheus and PostgreSQL, under a steady
 # stream of requests. Only the death of a host may lose any.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"
 template=image
+document=$REPO/docs/guides/production-standalone.md
 
-query() { on 1 curl -sf --max-time 10 "http://127.0.0.1:9090/api/v1/$1"; } # PATH
-targets() {
-  query targets | jq -r '[.data.activeTargets[] | "\(.labels.job):\(.health)"] | group_by(.) | map("\(length) \(.[0])") | join(", ")'
-}
-alerts() { query alerts | jq -r '.data.alerts[] | "\(.labels.alertname) \(.labels.code)"'; }
+alerts() { ask_prometheus alerts | jq -r '.data.alerts[] | "\(.labels.alertname) \(.labels.code)"'; }
 has_alert() { alerts | matches -F "$1"; } # TEXT
 assert_healthy() { # N...
   local number
@@ -22,7 +19,7 @@ readme_follow 'Connect the hosts' >/dev/null
 readme_follow 'Start the projects' >/dev/null
 readme_follow 'Check the result' >/dev/null
 assert_healthy 1 2 3
-wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' targets
+wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' scraped_targets
 
 scenario 'the policy denies everything else'
 assert_exit 4 denied weave 1 trace edge/traefik monitoring/prometheus:9090
@@ -52,7 +49,7 @@ readme_follow 'Retire a host' >/dev/null
 wait_for 10 serves_version 2 2
 assert_all_served 'adding and retiring a host'
 assert_healthy 1 2 4
-wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' targets
+wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' scraped_targets
 
 scenario "a replica's host is cut off"
 visit 2 1 2
@@ -79,8 +76,5 @@ visit 60 4
 leave
 assert_at_most "$visits" "$(awk '$2 == "ok" {print $8; exit}' "$requests")" 'visits before the move'
 
-for number in 1 2 4; do
-  clean_host $number
-  weave $number hide metrics
-done
+for number in 1 2 4; do clean_host $number; done
 launch_down

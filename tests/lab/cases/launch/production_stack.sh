@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Follows the swarm's part of docs/guides/production.md with the real Traefik and PostgreSQL, under a
-# steady stream of HTTPS requests. Only the plugin's upgrade and the death of a node may lose any.
+# Follows docs/guides/production.md with the real Traefik, Prometheus and PostgreSQL, under a steady
+# stream of HTTPS requests. Only the death of a node may lose any.
 export PLUGIN=weave:latest
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/production.sh"
 . "$LIB/registry.sh"
 template=image
+document=$REPO/docs/guides/production.md
 
 export CERTIFICATE=$WORK/cert.pem
 # At a higher rate, the requests pile up on a busy machine until PostgreSQL refuses connections.
@@ -19,13 +20,6 @@ typed() { # N COMMAND
   typed_in_production "$1" "$command"
 }
 readme_runner=typed
-
-# Like the official image, the stand-in must take the password from a file.
-add_password_file() { # N
-  d "$1" create --name base postgres:17 >/dev/null
-  d "$1" commit --change 'CMD POSTGRES_PASSWORD=$(cat $POSTGRES_PASSWORD_FILE) exec /start-postgres' base postgres:17 >/dev/null
-  d "$1" rm base >/dev/null
-}
 
 get() { # SITE N
   router curl -fsS --noproxy '*' --max-time 10 --cacert "$CERTIFICATE" --resolve "$1.example.com:443:$UNDERLAY.$2" "https://$1.example.com"
@@ -57,9 +51,12 @@ for number in 1 2 3; do
   on $number sh -c "echo $UNDERLAY.1 host1 >>/etc/hosts"
   on $number cp -r "$REPO/examples" /run/
   shop_images $number
-  add_password_file $number
   program_image $number traefik:v3.7 "$TOOLS/conda/bin/traefik"
 done
+prometheus_image 1
+d 1 create --name base lab >/dev/null
+d 1 commit --change 'ENTRYPOINT ["/usr/bin/socat"]' base alpine/socat >/dev/null
+d 1 rm base >/dev/null
 on 1 cp "$WORK"/{cert,key}.pem /run/examples/production/edge/
 
 scenario 'ten commands deploy the site'
@@ -69,20 +66,51 @@ for number in 1 2 3; do wait_for 30 get shop $number; done
 assert_eq "$(router curl -s --noproxy '*' -o /dev/null -w '%{redirect_url}' -H 'Host: shop.example.com' $UNDERLAY.2)" https://shop.example.com/
 for number in 1 2 3; do wait_for 30 status_shows $number 'No host reports a problem'; done
 
-scenario 'a staging copy has its own name and database'
+scenario 'a second customer has its own name and database'
 visit 60 1 2 3
-readme_follow 'Add a staging copy' >/dev/null
-wait_for 30 get staging 1
-assert_at_most "$(get staging 1 | awk '{print $NF}')" 10 "the visits of the staging copy"
-assert_all_served 'a staging copy'
+readme_follow 'Add a second customer' >/dev/null
+wait_for 30 get blog 1
+assert_at_most "$(get blog 1 | awk '{print $NF}')" 10 "the visits of the second customer"
+assert_all_served 'a second customer'
 assert_eq "$(awk '{print $6}' "$requests" | sort -u | wc -l)" 2 'the containers that have served the site'
 weave 1 status --check
 
 scenario 'the policies deny everything else'
 api=$(host_of shop_api)
-assert_exit 4 denied weave "$api" trace shop/api staging/api:8080
+assert_exit 4 denied weave "$api" trace shop/api blog/api:8080
 assert_exit 4 denied weave "$api" trace shop/api $UNDERLAY.254:443
-d 1 stack rm staging >/dev/null
+d 1 service update -d --label-rm works.weave.allow blog_api >/dev/null
+wait_for 10 prints 4 eval 'weave "$(host_of edge_traefik)" trace edge/traefik blog/api:8080 >/dev/null 2>&1; echo $?'
+assert_exit 4 denied weave "$api" trace shop/api blog/api:8080
+d 1 stack rm blog >/dev/null
+
+scenario 'monitoring, a backup and a developer restart nothing'
+database=$(task_container 3 shop_db)
+visit 60 1 2 3
+readme_follow 'Add monitoring' >/dev/null
+wait_for 90 prints '2 shop_api:up, 3 weave:up' scraped_targets
+assert_eq "$(ask_prometheus 'query?query=weave_connections' | jq -r '[.data.result[].metric.instance] | unique | join(" ")')" 'host1 host2 host3'
+
+readme_follow 'Back up a database' >/dev/null
+has_dump() { d 1 exec "$(task_container 1 backup_dump)" sh -c 'grep -q visits /dumps/shop-*.sql'; }
+wait_for 60 has_dump
+
+readme_follow 'Give a developer access' >/dev/null
+as_developer() { # SQL
+  d 1 run --rm --network host -e "PGPASSWORD=$password" postgres:17 psql -h 127.0.0.1 -p 15432 -U postgres -c "$1"
+}
+password=$(d 3 exec "$database" cat /run/secrets/db_password)
+wait_for 30 as_developer 'SELECT 1'
+(as_developer 'SELECT pg_sleep(600)' 2>/dev/null || touch "$WORK/session-ended") &
+has_session() { as_developer 'SELECT query FROM pg_stat_activity' | matches 'pg_sleep(600)'; }
+wait_for 30 has_session
+sed '/docker service rm developer/d' "$document" >"$WORK/guide.md"
+document=$WORK/guide.md readme_follow 'Revoke the access' >/dev/null
+wait_for 10 test -e "$WORK/session-ended"
+readme_follow 'Revoke the access' >/dev/null
+assert_all_served 'monitoring, a backup and a developer'
+assert_eq "$(task_container 3 shop_db)" "$database" "the database's container"
+for stack in backup monitoring; do d 1 stack rm $stack >/dev/null; done
 
 scenario 'an update'
 visit 60 1 2 3
@@ -95,7 +123,7 @@ scenario 'a drain'
 drained=$(d 1 service ps -f desired-state=running --format '{{.Node}}' shop_api | sort | sed -n '1s/host//p')
 sed "s/drain host2/drain host$drained/" "$document" >"$WORK/guide.md"
 visit 60 1 2 3
-document=$WORK/guide.md readme_follow 'Drain a node' >/dev/null
+document=$WORK/guide.md readme_follow 'Maintain a node' >/dev/null
 wait_for 30 is_idle "$drained"
 wait_for 60 runs_replicas
 wait_for 30 serves_version 2 2
@@ -106,11 +134,11 @@ assert_all_served 'a drain'
 scenario 'the plugin is upgraded, one node at a time'
 push_next_build
 for number in 1 2 3; do
-  visit 10 1 2 3
+  visit 60 1 2 3
   document=$REPO/docs/guides/swarm.md readme_only_host=$number readme_follow 'Upgrade the plugin' >/dev/null
   wait_for 10 runs_program $number "$NEXT_BUILD"
   mesh_ready 3
-  report_losses "the upgrade of host$number"
+  assert_all_served "the upgrade of host$number"
 done
 wait_for 60 weave 1 status --check
 
@@ -131,6 +159,21 @@ wait_for 90 has_replica 2
 report_losses 'the loss of the leader'
 
 lab poweron 1
+lab registry
+on 1 cp -r "$REPO/examples" /run/
+on 1 sh -c "echo $UNDERLAY.1 ${REGISTRY%:*} >>/etc/hosts"
 wait_for 60 d 1 node ls
+mesh_ready 3
+
+scenario "the standby takes over from the database's node"
+wait_for 60 plugin_known_to_swarm 1
+readme_follow 'Add a standby' >/dev/null
+visits=$(get shop 2 | awk '{print $NF}')
+lab poweroff 3
+wait_for 60 d 1 node ls
+readme_follow 'Promote the standby' >/dev/null
+wait_for 60 get shop 2
+assert_at_most "$visits" "$(get shop 2 | awk '{print $NF}')" 'the visits before the promotion'
+lab poweron 3
 mesh_ready 3
 rm -rf "${WORK:?}/next"
