@@ -205,6 +205,12 @@ configure_swarm() {
   wait_for 60 has_running_tasks fixed 1
   stores fixed-addresses 10.90.0.11
 
+  d 1 service update -d --label-add works.weave.allow=front:80 --label-add works.weave.audit=true site >/dev/null
+  stores service-policies front:80
+  weave 1 launch --publish-ports 8080-8090 >/dev/null
+  weave 1 upgrade >/dev/null
+  stores plugin "$REGISTRY"
+
   local node
   node=$(d 1 node inspect -f '{{.ID}}' host3)
   d 1 node rm -f host3 >/dev/null
