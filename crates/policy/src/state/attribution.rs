@@ -94,6 +94,8 @@ impl PolicyState {
             FlowSet::Outbound => {}
             FlowSet::Inbound => sighting.key.verdict = Verdict::Allowed,
             FlowSet::Denied => sighting.key.verdict = Verdict::Denied,
+            // The policy has allowed the flow since these packets were counted.
+            FlowSet::Audited if sighting.decision == Some(Verdict::Allowed) => {}
             FlowSet::Audited => sighting.key.verdict = Verdict::Audited,
         }
         Some(Attribution::Flow(Box::new(sighting)))

@@ -34,7 +34,9 @@ impl PolicyState {
             if key.verdict != Verdict::Denied {
                 served.insert((key.client.group(), key.server.group()));
                 record.is_unwanted = false;
-            } else if matches!(key.port, Traffic::Port(..)) && now < record.seen + ACTIVITY_TIMEOUT
+            } else if matches!(key.port, Traffic::Port(..))
+                && record.sighting.decision == Some(Verdict::Denied)
+                && now < record.seen + ACTIVITY_TIMEOUT
             {
                 denied.push(record);
             }

@@ -147,20 +147,36 @@ mod tests {
     use crate::workload::tests::workload;
     use crate::{ALLOW, AUDIT};
 
+    fn audited_flow() -> Subject {
+        Subject::Flow {
+            set: FlowSet::Audited,
+            port: "vpe1".to_owned(),
+            mac: port(2, None).mac,
+            address: port(2, None).addresses[0],
+            traffic: "5432".parse().unwrap(),
+        }
+    }
+
+    #[test]
+    fn packets_that_were_audited_before_a_grant_count_as_allowed() {
+        let mut host = TestHost::new(1);
+        host.admit(1, None, workload("shop/db", &[(ALLOW, "api:5432")]));
+        host.admit(2, None, workload("shop/api", &[]));
+        host.state.refresh(host.now);
+
+        let Some(Attribution::Flow(sighting)) = host.state.attribute(&audited_flow()) else {
+            panic!("not a flow");
+        };
+        assert_eq!(sighting.key.verdict, Verdict::Allowed);
+    }
+
     #[test]
     fn a_flow_has_the_verdict_of_the_recreated_server() {
         let mut host = TestHost::new(1);
         host.admit(1, None, workload("shop/db", &[(AUDIT, "true")]));
         host.admit(2, None, workload("shop/api", &[]));
         host.state.refresh(host.now);
-        let subject = Subject::Flow {
-            set: FlowSet::Audited,
-            port: "vpe1".to_owned(),
-            mac: port(2, None).mac,
-            address: port(2, None).addresses[0],
-            traffic: "5432".parse().unwrap(),
-        };
-        let Some(Attribution::Flow(mut sighting)) = host.state.attribute(&subject) else {
+        let Some(Attribution::Flow(mut sighting)) = host.state.attribute(&audited_flow()) else {
             panic!("not a flow");
         };
         host.remove(1);

@@ -172,8 +172,8 @@ visits=$(get shop 2 | awk '{print $NF}')
 lab poweroff 3
 wait_for 60 d 1 node ls
 readme_follow 'Promote the standby' >/dev/null
-wait_for 60 get shop 2
-assert_at_most "$visits" "$(get shop 2 | awk '{print $NF}')" 'the visits before the promotion'
+has_all_visits() { (($(get shop 2 | awk '{count = $NF} END {print count + 0}') > visits)); }
+wait_for 60 has_all_visits
 lab poweron 3
 mesh_ready 3
 rm -rf "${WORK:?}/next"
