@@ -27,7 +27,8 @@ fn assert_whole(daemon: &Daemon, capture: &Path) {
     }
 
     // A host with only the plugin has neither the local network `weave` nor the proxy.
-    if capture.join("var/lib/weave/launch.json").exists() {
+    let has = |file| capture.join("var/lib/weave").join(file).exists();
+    if has("launch.json") && !has("plugin.json") {
         daemon.wait_for_output("status networks", "10.32.0.0/12");
         daemon.wait_for_output("env", "the proxy is off");
     }

@@ -52,10 +52,12 @@ fn allowed(table: &Table, task: &Task) -> Option<String> {
     policy.allow.map(|rules| rules.to_string())
 }
 
+type Label = Option<&'static str>;
+
 #[test]
 fn a_task_gets_the_latest_valid_labels() {
     let bad = Some(MALFORMED);
-    let cases: [(&[Option<&str>], Task, Option<&str>); 10] = [
+    let cases: [(&[Label], Task, Label); 10] = [
         (&[], task(0, Some("a")), Some("a")),
         (&[], task(0, bad), Some("none")),
         (&[None, Some("a")], task(0, None), Some("a")),

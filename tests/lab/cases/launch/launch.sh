@@ -101,7 +101,7 @@ wait_for 5 on 1 test ! -e /run/docker/plugins/weavemesh.sock
 restart_plugin 1
 wait_for 15 weave 1 status
 on 1 test ! -e /run/docker/plugins/weavemesh.sock
-assert_contains "$(launch 1)" 'weave launch-plugin'
+assert_omits --net=weave launch 1
 on 1 test ! -e /run/docker/plugins/weavemesh.sock
 weave 1 launch-plugin
 wait_for 5 on 1 test -S /run/docker/plugins/weavemesh.sock

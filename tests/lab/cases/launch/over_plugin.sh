@@ -16,7 +16,7 @@ wait_for 5 reaches 2 c2 "$host"
 weave 1 hide
 
 id=$(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN")
-launch 1 --nickname=one >/dev/null
+launch 1 --nickname=one --plugin --dns=auto >/dev/null
 assert_eq "$(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN")" "$id" 'the plugin'
 settings=$(d 1 plugin inspect -f '{{join .Settings.Env "\n"}}' "$PLUGIN")
 for setting in LOG_LEVEL=debug WEAVE_NICKNAME=one "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2" WEAVE_DNS=auto; do

@@ -59,5 +59,8 @@ current=$(weave 2 password)
 
 assert_exit 0 'does not resolve' launch 2 nowhere.invalid
 assert_eq "$(weave 2 password)" "$current" 'the password after a launch'
+
+# Docker changes a plugin's settings only while it is disabled.
+launch 2 --nickname two >/dev/null 2>&1
 assert_omits third-password plugin_settings 2
 launch_down

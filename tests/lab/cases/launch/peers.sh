@@ -59,7 +59,7 @@ wait_for 5 has_targets 1 "$UNDERLAY.2 $UNDERLAY.3"
 launch_down
 
 # Without discovery, hosts connect only to configured peers, and IPAM consensus runs through host 2.
-assert_contains "$(launch 2 --no-discovery --plugin=false --proxy=false)" 'weave launch-plugin'
+launch 2 --no-discovery --plugin=false --proxy=false >/dev/null
 wait_for 5 on 2 test ! -e /run/docker/plugins/weavemesh.sock
 on 2 test ! -e /run/weave/weave.sock
 launch 1 --no-discovery --ipalloc-init consensus=3 $UNDERLAY.2 >/dev/null

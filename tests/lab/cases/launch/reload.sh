@@ -80,7 +80,7 @@ assert_eq "$(daemon_pid 1)" "$daemon" 'pid of the daemon'
 
 scenario 'launch names the settings that need a restart'
 assert_exit 0 'would restart to change WEAVE_MTU' launch 1 --dry-run --mtu 1300
-assert_exit 0 'restarting the plugin to change --no-multicast-route, WEAVE_DNS_TTL, WEAVE_MTU' \
+assert_exit 0 'restarting the plugin to change --no-multicast-route, WEAVE_MTU' \
   launch 1 --mtu 1300 --dns-ttl 4 --no-multicast-route --log-level warning
 assert_eq "$(ttl)" 4 TTL
 

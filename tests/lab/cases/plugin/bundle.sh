@@ -33,7 +33,6 @@ on 1 env WEAVE_PASSWORD="$password" /usr/local/bin/weave launch
 has_password 1 "$password"
 on 1 test -x /usr/local/bin/weave
 on 1 test -s /usr/local/share/man/man1/weave-status.1
-d 1 network rm weave >/dev/null
 
 # Tables as left by trusted subnets and `weave expose`, plus a foreign one.
 for table in 'ip weave-vxlan' 'ip6 weave-vxlan' 'ip weave-expose' 'ip others'; do on 1 nft "add table $table"; done

@@ -16,10 +16,7 @@ wait_for 5 listening
 lab plugin 1 create
 lab plugin 1 set WEAVE_PEERS="$UNDERLAY.200 no.such.host" "WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24"
 within 3 lab plugin 1 enable
-wait_for 5 weave 1 status
-shown=$(weave 1 status)
-assert_contains "$shown" 6782
-assert_contains "$shown" 6783
+for port in 6782 6783; do wait_for 5 status_shows 1 $port; done
 # UDP 6784 remains in use.
 on 1 pkill -f TCP4-LISTEN
 lab plugin 2 install WEAVE_PEERS=$UNDERLAY.1
