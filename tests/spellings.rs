@@ -46,7 +46,7 @@ const ROWS: &[Row] = &[
     (Input::Label(EGRESS), "none", &["None", "'none'"], &[""]),
     (Input::Label(PUBLISH), "80:8080, 53/udp",
         &["80:8080/TCP 53/UDP", "80: 8080\r\n53/udp\r\n", "\"80:8080,53/udp\""],
-        &["80:8080; 53/udp", "80:", "80/sctp"]),
+        &["80:8080; 53/udp", "80:", "80/sctp", "192.168.77.0/2:80"]),
     (Input::Label(ADDRESSES), "10.0.0.1, fd00::/64",
         &["10.0.0.1 FD00::/64", "\"10.0.0.1,fd00::/64\"\n"], &["10.0.0.1/24"]),
     (Input::Label(AUDIT), "true", &["true\n", " True", "\"yes\""], &["", "maybe"]),

@@ -1,6 +1,7 @@
 //! Value types shared by all layers. They are validated when parsed.
 
 use std::borrow::Borrow;
+use std::borrow::Cow;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
@@ -28,18 +29,19 @@ const MAX_REPEATED_CHARS: usize = 300;
 #[error("expected {expected}, got {got:?}")]
 pub struct ParseError {
     /// A description of the expected format.
-    pub expected: &'static str,
+    pub expected: Cow<'static, str>,
     /// The rejected input, or its start.
     pub got: String,
 }
 
 impl ParseError {
     /// Creates an error from the expected format and the rejected input.
-    pub fn new(expected: &'static str, got: impl Into<String>) -> Self {
+    pub fn new(expected: impl Into<Cow<'static, str>>, got: impl Into<String>) -> Self {
         let mut got = crate::text::hide_key(&got.into()).to_owned();
         if let Some((end, _)) = got.char_indices().nth(MAX_REPEATED_CHARS) {
             got = format!("{}...", &got[..end]);
         }
+        let expected = expected.into();
         Self { expected, got }
     }
 }

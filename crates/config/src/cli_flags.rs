@@ -3,6 +3,7 @@
 //! The plugin falls back to a default when a value is invalid, because it has no user to report
 //! to. A command has one, so it validates its flags and environment before it changes anything.
 
+use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fmt::Display;
 use std::{io, path};
@@ -39,7 +40,7 @@ impl InvalidSetting {
 #[derive(Debug, Error)]
 enum ValueError {
     #[error("expected {0}")]
-    Expected(&'static str),
+    Expected(Cow<'static, str>),
     #[error("must not be empty")]
     Empty,
     #[error("must be one line of at most {MAX_PASSWORD_LEN} bytes")]
@@ -258,10 +259,6 @@ fn parse_value(setting: &Setting, text: &str) -> Result<String, ValueError> {
         return Ok(text.to_owned());
     }
 
-    if setting.shape == Shape::Switch && setting.key != "dns" {
-        // Stricter than WEAVE_MULTICAST, which any text enables, as in Weave Net 2.x.
-        values::switch(text).map_err(ValueError::Expected)?;
-    }
     check(setting, text)?;
 
     if setting.value_name == "FILE" {

@@ -54,12 +54,7 @@ fn parse_consensus(count: &str) -> Option<AllocationInit> {
 }
 
 fn parse_seed(list: &str) -> Option<AllocationInit> {
-    let peers: Vec<_> = list
-        .split(',')
-        .map(str::trim)
-        .filter(|peer| !peer.is_empty())
-        .map(str::to_owned)
-        .collect();
+    let peers = Vec::from_iter(weave_common::text::entries(list).map(str::to_owned));
     if peers.is_empty() {
         return None;
     }

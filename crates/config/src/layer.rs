@@ -47,7 +47,7 @@ impl Layer {
     /// # Errors
     /// Returns the expected format if `text` is invalid. The value must be left out here: once
     /// merged, it would hide the value that the setting falls back to.
-    pub(super) fn add(&mut self, setting: &Setting, text: &str) -> Result<(), &'static str> {
+    pub(super) fn add(&mut self, setting: &Setting, text: &str) -> super::values::ParseResult<()> {
         setting.validate(text)?;
 
         let value = self.values.entry(setting.key.to_owned());

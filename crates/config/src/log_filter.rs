@@ -139,7 +139,8 @@ fn parse_level(text: &str) -> ParseResult<Level> {
         "trace" => Ok(Level::TRACE),
         _ => Err(
             "a level (`error`, `warning`, `info`, `debug` or `trace`), or a list like \
-                  `info,ipam=debug`",
+                  `info,ipam=debug`"
+                .into(),
         ),
     }
 }
@@ -166,7 +167,7 @@ fn module_path(name: &str) -> ParseResult<String> {
     };
     let first = path.split_once("::").map_or(path, |(first, _)| first);
     if name != PROGRAM && !MODULES.contains(&first) {
-        return Err(EXPECTED.as_str());
+        return Err(EXPECTED.as_str().into());
     }
     Ok(path.to_owned())
 }

@@ -63,7 +63,7 @@ pub(super) struct Setting {
     pub(super) help: &'static str,
     /// Parses a value and assigns it, or appends it to a list. The error describes the expected
     /// format.
-    pub(super) set: fn(&mut Settings, &str) -> Result<(), &'static str>,
+    pub(super) set: fn(&mut Settings, &str) -> values::ParseResult<()>,
     /// Formats the current value for display.
     pub(super) show: fn(&Settings) -> String,
 }
@@ -162,7 +162,7 @@ settings! {
 
     /// Route multicast traffic from all containers to their Weave networks
     "WEAVE_MULTICAST", "--multicast", "--plugin-v2-multicast" => Switch multicast: bool = false;
-        values::loose_switch,
+        switch,
 
     /// Ports that this host opens for containers on other hosts, like 80,443,53/udp
     "WEAVE_PUBLISH_PORTS", "--publish-ports" =>
@@ -349,9 +349,8 @@ impl Setting {
 
     /// Splits `text` into the entries of a list, or trims a single value.
     pub(super) fn entries<'a>(&self, text: &'a str) -> Vec<&'a str> {
-        let is_separator = |c: char| c == ',' || c.is_whitespace();
         match self.shape {
-            Shape::List => text.split(is_separator).filter(|e| !e.is_empty()).collect(),
+            Shape::List => weave_common::text::words(text).collect(),
             // An existing mesh may use a password with its surrounding whitespace.
             _ if self.guards_mesh() || self.is_secret() => vec![text],
             _ => vec![text.trim()],
@@ -359,7 +358,7 @@ impl Setting {
     }
 
     /// Checks a single value or list entry. The error describes the expected format.
-    pub(super) fn validate(&self, text: &str) -> Result<(), &'static str> {
+    pub(super) fn validate(&self, text: &str) -> values::ParseResult<()> {
         (self.set)(&mut Settings::default(), text)
     }
 

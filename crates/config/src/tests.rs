@@ -67,7 +67,7 @@ fn valid_values_are_applied_from_every_source() {
         ),
         ("WEAVE_SCOPE", "--scope", "global", "global"),
         ("WEAVE_MTU", "--mtu", " 1400 ", "1400"),
-        ("WEAVE_MULTICAST", "--multicast", "anything", "on"),
+        ("WEAVE_MULTICAST", "--multicast", "yes", "on"),
         (
             "WEAVE_PUBLISH_PORTS",
             "--publish-ports",
@@ -546,14 +546,8 @@ fn values_are_validated() {
     check("--dns", &[("no", "off")], &["maybe"]);
     check(
         "--multicast",
-        &[
-            ("maybe", "on"),
-            ("1", "on"),
-            ("", "off"),
-            ("False", "off"),
-            ("no", "off"),
-        ],
-        &[],
+        &[("1", "on"), ("False", "off"), ("\"false\"", "off")],
+        &["maybe", "disabled"],
     );
     check(
         "--log-level",

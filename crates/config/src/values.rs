@@ -1,5 +1,6 @@
 //! Parsers and formatters for setting values.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,7 +17,9 @@ use weave_common::docker_socket::DockerSocket;
 use weave_common::peer_address::PeerAddress;
 use weave_common::peer_address::port_number;
 use weave_common::port_range::PortRange;
-use weave_common::types::{DnsName, ParseError, Secret};
+use weave_common::subnet;
+use weave_common::text::{unquote, words};
+use weave_common::types::{DnsName, ParseError, Secret, parse_bool};
 
 use super::{AllocationInit, ControlPort, ProxyAddress};
 
@@ -33,7 +36,7 @@ const DNS_PORT: u16 = 53;
 const MAX_NICKNAME: usize = 64;
 
 /// A parsed value, or a description of the expected format.
-pub(super) type ParseResult<T> = Result<T, &'static str>;
+pub(super) type ParseResult<T> = Result<T, Cow<'static, str>>;
 
 /// The value of `WEAVE_DNS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +114,7 @@ pub(super) fn peer(text: &str) -> ParseResult<PeerAddress> {
 
 /// Returns a case-insensitive parser for the variants of an enum.
 pub(super) fn named<T: ValueEnum>(expected: &'static str) -> impl Fn(&str) -> ParseResult<T> {
-    move |text| T::from_str(text, true).map_err(|_| expected)
+    move |text| T::from_str(text, true).map_err(|_| expected.into())
 }
 
 /// Returns a parser for numbers within `range`.
@@ -121,7 +124,7 @@ pub(super) fn number<T: FromStr + PartialOrd>(
 ) -> impl Fn(&str) -> ParseResult<T> {
     move |text| match text.parse() {
         Ok(number) if range.contains(&number) => Ok(number),
-        _ => Err(expected),
+        _ => Err(expected.into()),
     }
 }
 
@@ -133,36 +136,22 @@ pub(super) fn some<T>(
 }
 
 pub(super) fn switch(text: &str) -> ParseResult<bool> {
-    match text.trim().to_ascii_lowercase().as_str() {
-        "true" | "yes" | "on" | "1" => Ok(true),
-        "false" | "no" | "off" | "0" => Ok(false),
-        _ => Err("`true` or `false`"),
-    }
+    parse_bool(text).map_err(|_| "`true` or `false`".into())
 }
 
 pub(super) fn dns_mode(text: &str) -> ParseResult<DnsMode> {
     match switch(text) {
         Ok(true) => Ok(DnsMode::On),
         Ok(false) => Ok(DnsMode::Off),
-        Err(_) if text.trim().eq_ignore_ascii_case("auto") => Ok(DnsMode::Auto),
-        Err(_) => Err("`true`, `false` or `auto`"),
+        Err(_) if unquote(text).eq_ignore_ascii_case("auto") => Ok(DnsMode::Auto),
+        Err(_) => Err("`true`, `false` or `auto`".into()),
     }
 }
 
-/// Parses a boolean as Weave Net 2.x did: any non-empty string other than a false value is true.
-pub(super) fn loose_switch(text: &str) -> ParseResult<bool> {
-    Ok(!text.is_empty() && switch(text) != Ok(false))
-}
-
-/// Parses an IPv4 or IPv6 subnet and clears its host bits. A bare address is a /32 or /128.
+/// Parses an IPv4 or IPv6 subnet. A bare address is a /32 or /128.
 pub(super) fn subnet(text: &str) -> ParseResult<IpNet> {
-    if let Ok(address) = text.parse::<IpAddr>() {
-        return Ok(address.into());
-    }
-    match text.parse::<IpNet>() {
-        Ok(subnet) => Ok(subnet.trunc()),
-        Err(_) => Err("a subnet like 192.0.2.0/24 or fd00::/64"),
-    }
+    let subnet = subnet::parse(text).map_err(|error| error.expected)?;
+    subnet.ok_or("a subnet like 192.0.2.0/24 or fd00::/64".into())
 }
 
 /// Returns the subnets that contain every address.
@@ -170,33 +159,34 @@ pub(super) fn all_addresses() -> Vec<IpNet> {
     vec![Ipv4Net::default().into(), ipnet::Ipv6Net::default().into()]
 }
 
-/// Parses a list of subnets, or `none`.
+/// Parses a list of the subnets in which a host listens, or `none`.
 pub(super) fn subnets_or_none(text: &str) -> ParseResult<Vec<IpNet>> {
-    if text.eq_ignore_ascii_case("none") {
-        return Ok(Vec::new());
-    }
-
-    let entries = text.split([',', ' ']).filter(|entry| !entry.is_empty());
-    let subnets: ParseResult<_> = entries.map(subnet).collect();
-    subnets.map_err(|_| "`none`, or addresses and subnets like 192.0.2.0/24")
+    list_or_none(text, |entry| {
+        let subnet = subnet::parse_local(entry).map_err(|error| error.expected)?;
+        subnet.ok_or("`none`, or addresses and subnets like 192.0.2.0/24".into())
+    })
 }
 
 /// Parses a list of ports and port ranges, or `none`.
 pub(super) fn ports_or_none(text: &str) -> ParseResult<Vec<PortRange>> {
-    if text.eq_ignore_ascii_case("none") {
-        return Ok(Vec::new());
-    }
-
-    let entries = text.split([',', ' ']).filter(|entry| !entry.is_empty());
-    let ranges: Result<_, _> = entries.map(str::parse).collect();
-    ranges.map_err(|_| "`none`, or ports like 80,443,53/udp,8000-8099")
+    list_or_none(text, |entry| {
+        let range = entry.parse();
+        range.map_err(|_| "`none`, or ports like 80,443,53/udp,8000-8099".into())
+    })
 }
 
-/// Parses an allocation range of at least 4 addresses and clears its host bits.
+fn list_or_none<T>(list: &str, parse: impl Fn(&str) -> ParseResult<T>) -> ParseResult<Vec<T>> {
+    if unquote(list).eq_ignore_ascii_case("none") {
+        return Ok(Vec::new());
+    }
+    words(list).map(parse).collect()
+}
+
+/// Parses an allocation range of at least 4 addresses.
 pub(super) fn range(text: &str) -> ParseResult<Ipv4Net> {
-    match text.parse::<Ipv4Net>() {
-        Ok(range) if (2..=30).contains(&range.prefix_len()) => Ok(range.trunc()),
-        _ => Err("an IPv4 range like 10.32.0.0/12, with a prefix length from 2 to 30"),
+    match subnet::parse(text).map_err(|error| error.expected)? {
+        Some(IpNet::V4(range)) if (2..=30).contains(&range.prefix_len()) => Ok(range),
+        _ => Err("an IPv4 range like 10.32.0.0/12, with a prefix length from 2 to 30".into()),
     }
 }
 
@@ -206,7 +196,7 @@ pub(super) fn takeover_after(text: &str) -> ParseResult<Option<Duration>> {
     }
     match humantime::parse_duration(text) {
         Ok(delay) if delay >= MIN_TAKEOVER_AFTER => Ok(Some(delay)),
-        _ => Err("`never`, or a duration of at least 10s, like 90s, 1h or 7d"),
+        _ => Err("`never`, or a duration of at least 10s, like 90s, 1h or 7d".into()),
     }
 }
 
@@ -218,7 +208,7 @@ fn is_unicast(address: IpAddr) -> bool {
 pub(super) fn host_address(text: &str) -> ParseResult<IpAddr> {
     match text.parse() {
         Ok(address) if is_unicast(address) => Ok(address),
-        _ => Err("an IP address of this host, like 192.0.2.1"),
+        _ => Err("an IP address of this host, like 192.0.2.1".into()),
     }
 }
 
@@ -231,7 +221,7 @@ pub(super) fn dns_address(text: &str) -> ParseResult<SocketAddr> {
     };
     match address {
         Ok(address) if is_unicast(address.ip()) && address.port() != 0 => Ok(address),
-        _ => Err("IP[:PORT] with a specific address of this host, like 172.17.0.1"),
+        _ => Err("IP[:PORT] with a specific address of this host, like 172.17.0.1".into()),
     }
 }
 
@@ -247,7 +237,7 @@ pub(super) fn status_address(text: &str) -> ParseResult<Option<SocketAddr>> {
 
     match text.parse::<SocketAddr>() {
         Ok(address) if address.port() != 0 => Ok(Some(address)),
-        _ => Err("IP:PORT, like 127.0.0.1:6782, or an empty value to disable"),
+        _ => Err("IP:PORT, like 127.0.0.1:6782, or an empty value to disable".into()),
     }
 }
 
@@ -255,7 +245,7 @@ pub(super) fn connection_limit(text: &str) -> ParseResult<Option<usize>> {
     match text.parse::<u32>() {
         Ok(0) => Ok(None),
         Ok(limit) => Ok(Some(limit as usize)),
-        Err(_) => Err("a number of connections, or 0 for no limit"),
+        Err(_) => Err("a number of connections, or 0 for no limit".into()),
     }
 }
 
@@ -264,7 +254,7 @@ pub(super) fn nickname(text: &str) -> ParseResult<String> {
     if fits && !text.chars().any(char::is_control) {
         Ok(text.to_owned())
     } else {
-        Err("1 to 64 printable characters")
+        Err("1 to 64 printable characters".into())
     }
 }
 
@@ -282,7 +272,8 @@ pub(super) fn default_domain() -> DnsName {
 }
 
 pub(super) fn domain(text: &str) -> ParseResult<DnsName> {
-    text.parse().map_err(|_| "a domain like `weave.local`")
+    text.parse()
+        .map_err(|_| "a domain like `weave.local`".into())
 }
 
 pub(super) fn legacy_sockets(text: &str) -> ParseResult<Vec<LegacySocket>> {
@@ -293,13 +284,12 @@ pub(super) fn legacy_sockets(text: &str) -> ParseResult<Vec<LegacySocket>> {
     }
 
     let parse_name = named("`weave`, `weavemesh`, `true` (both) or `false`");
-    let names = text.split([',', ' ']).filter(|name| !name.is_empty());
-    let sockets: BTreeSet<LegacySocket> = names.map(parse_name).collect::<Result<_, _>>()?;
+    let sockets: BTreeSet<LegacySocket> = words(text).map(parse_name).collect::<Result<_, _>>()?;
     Ok(sockets.into_iter().collect())
 }
 
 pub(super) fn pattern(text: &str) -> ParseResult<Regex> {
-    Regex::new(text).map_err(|_| "a regular expression like ^aws-(.*)$")
+    Regex::new(text).map_err(|_| "a regular expression like ^aws-(.*)$".into())
 }
 
 /// Formats a setting's value for status output.

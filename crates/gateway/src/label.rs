@@ -12,6 +12,7 @@ pub use weave_common::labels::keys::{GATEWAY, PUBLISH};
 use weave_common::port_range::{
     MAX_PUBLISHED_ENTRIES, MAX_PUBLISHED_PORTS, PortRange, parse_numbers, split_protocol,
 };
+use weave_common::subnet;
 use weave_common::subnet::overlap;
 use weave_common::text;
 use weave_common::types::{ParseError, as_text, parse_bool};
@@ -206,7 +207,7 @@ impl FromStr for PublishedPort {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let (port, _) = parse_entry(text).ok_or_else(|| ParseError::new(ENTRY_FORMAT, text))?;
+        let (port, _) = parse_entry(text)?;
         Ok(port)
     }
 }
@@ -217,8 +218,7 @@ as_text!(PublishedPort);
 fn parse_list(text: &str) -> Result<Vec<(PublishedPort, u16)>, ParseError> {
     let mut ports: Vec<(PublishedPort, u16)> = Vec::new();
     for entry in text::words(&text.replace(": ", ":")) {
-        let (port, target) =
-            parse_entry(entry).ok_or_else(|| ParseError::new(ENTRY_FORMAT, entry))?;
+        let (port, target) = parse_entry(entry)?;
         if ports.iter().any(|(other, _)| other.overlaps(&port)) {
             return Err(ParseError::new("each port only once", entry));
         }
@@ -233,18 +233,24 @@ fn parse_list(text: &str) -> Result<Vec<(PublishedPort, u16)>, ParseError> {
     Ok(ports)
 }
 
-fn parse_entry(entry: &str) -> Option<(PublishedPort, u16)> {
+fn parse_entry(entry: &str) -> Result<(PublishedPort, u16), ParseError> {
+    let malformed = || ParseError::new(ENTRY_FORMAT, entry);
     let (rest, is_udp) = split_protocol(entry);
-    let (subnet, numbers) = if let Some(bracketed) = rest.strip_prefix('[') {
-        let (subnet, numbers) = bracketed.split_once("]:")?;
-        (Some(parse_subnet(subnet)?), numbers)
-    } else if rest.contains('.') {
-        let (subnet, numbers) = rest.split_once(':')?;
-        (Some(parse_subnet(subnet)?), numbers)
-    } else {
-        (None, rest)
+    let parts = match rest.strip_prefix('[') {
+        Some(bracketed) => bracketed.split_once("]:"),
+        None => rest.split_once(':').filter(|_| rest.contains('.')),
     };
 
+    let mut subnet = None;
+    let mut numbers = rest;
+    if let Some((address, ports)) = parts {
+        subnet = Some(subnet::parse_local(address)?.ok_or_else(malformed)?);
+        numbers = ports;
+    }
+    parse_ports(numbers, is_udp, subnet).ok_or_else(malformed)
+}
+
+fn parse_ports(numbers: &str, is_udp: bool, subnet: Option<IpNet>) -> Option<(PublishedPort, u16)> {
     let (published, target) = numbers.split_once(':').unwrap_or((numbers, numbers));
     let (first, last) = parse_numbers(published)?;
     let (target, last_target) = parse_numbers(target)?;
@@ -258,16 +264,6 @@ fn parse_entry(entry: &str) -> Option<(PublishedPort, u16)> {
     let is_valid =
         last - first == last_target - target && port.numbers().len() <= MAX_PUBLISHED_PORTS;
     is_valid.then_some((port, target))
-}
-
-/// Parses a subnet or an address. As with `docker run -p`, the unspecified address stands for all
-/// addresses of its IP version.
-fn parse_subnet(text: &str) -> Option<IpNet> {
-    match text.parse::<IpAddr>() {
-        Ok(address) if address.is_unspecified() => IpNet::new(address, 0).ok(),
-        Ok(address) => Some(address.into()),
-        Err(_) => text.parse::<IpNet>().ok().map(|subnet| subnet.trunc()),
-    }
 }
 
 #[cfg(test)]
@@ -288,7 +284,7 @@ mod tests {
             ("10.0.0.1:80-82:90-92/udp", "10.0.0.1:80-82/udp", 90),
             ("127.0.0.1:80", "127.0.0.1:80/tcp", 80),
             ("0.0.0.0:80:81", "0.0.0.0/0:80/tcp", 81),
-            ("10.1.2.3/8:53:54/udp", "10.0.0.0/8:53/udp", 54),
+            ("10.0.0.0/8:53:54/udp", "10.0.0.0/8:53/udp", 54),
             ("[2001:db8::1]:80", "[2001:db8::1]:80/tcp", 80),
             ("[2001:db8::/32]:80:81", "[2001:db8::/32]:80/tcp", 81),
         ] {

@@ -100,14 +100,13 @@ impl FromStr for FixedIps {
     type Err = InvalidFixedIp;
 
     fn from_str(text: &str) -> Result<Self, InvalidFixedIp> {
-        // A trailing comma makes the value differ from the image's.
-        let text = text.trim();
-        let items = text.strip_suffix(',').unwrap_or(text).split(',');
-
         let mut parsed = Vec::new();
-        for item in items.map(str::trim) {
+        for item in weave_common::text::words(text) {
             let invalid = || InvalidFixedIp::Syntax(item.to_owned());
             parsed.push(Item::parse(item).ok_or_else(invalid)?);
+        }
+        if parsed.is_empty() {
+            return Err(InvalidFixedIp::Syntax(text.to_owned()));
         }
         Ok(Self(parsed))
     }

@@ -8,21 +8,19 @@ pub use weave_common::labels::keys::{DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION,
 use thiserror::Error;
 use weave_common::labels::ContainerLabels;
 pub use weave_common::labels::keys::Place;
-use weave_common::labels::keys::{ALLOW, KEYS};
+use weave_common::labels::keys::{ALLOW, EGRESS, KEYS};
+use weave_docker::engine::Network;
 
 const PREFIX: &str = "works.weave.";
 
-/// The words of which people compose a prefix instead of [`PREFIX`], as in `io.weave.` or `weave-`.
-const PREFIX_WORDS: [&str; 8] = [
-    "weave",
-    "works",
-    "weaveworks",
-    "weavenet",
-    "net",
-    "io",
-    "com",
-    "org",
-];
+/// The words of which people compose a prefix instead of [`PREFIX`], as in `weave.works/` or `weave-`.
+const PREFIX_WORDS: [&str; 4] = ["weave", "works", "weaveworks", "weavenet"];
+
+/// The characters that people put between the words of a key.
+const SEPARATORS: [char; 4] = ['.', '-', '_', '/'];
+
+/// The start of the options that Docker defines.
+const DOCKER_PREFIX: &str = "com.docker.";
 
 /// The label with which Weave Scope and Weave Net 2 mark their own images.
 const ROLE_LABEL: &str = "works.weave.role";
@@ -30,6 +28,9 @@ const ROLE_LABEL: &str = "works.weave.role";
 /// The network option that encrypts traffic between hosts. As with Docker's overlay driver
 /// (libnetwork, `drivers/overlay`, `secureOption`), its value is ignored.
 pub const ENCRYPTED_OPTION: &str = "encrypted";
+
+/// How much of a key an error repeats. Docker does not limit their length.
+const MAX_REPEATED_CHARS: usize = 300;
 
 /// Maximum number of edits between a mistyped key and the one that is suggested for it.
 const MAX_EDITS: usize = 2;
@@ -43,7 +44,7 @@ const MAX_LENGTH_DIFFERENCE: usize = 4 * MAX_EDITS;
 pub struct UnknownKey {
     /// The place in which the key was found.
     pub place: Place,
-    /// The key as the user wrote it.
+    /// The key as the user wrote it, or its start.
     pub key: String,
     /// A suggested correction.
     pub hint: String,
@@ -54,7 +55,7 @@ pub fn unknown<'a>(place: Place, keys: impl IntoIterator<Item = &'a String>) -> 
     let mut unknown = Vec::new();
     for key in keys {
         if let Some(hint) = hint(place, key) {
-            let key = key.clone();
+            let key = key.chars().take(MAX_REPEATED_CHARS).collect();
             unknown.push(UnknownKey { place, key, hint });
         }
     }
@@ -86,6 +87,19 @@ pub fn check_container(labels: &ContainerLabels) -> Result<(), UnknownKey> {
     check(Place::ContainerLabel, labels.keys().filter(may_be_own))
 }
 
+/// Returns the keys of a network's IPAM options, except those that another plugin may understand.
+pub fn ipam_keys(network: &Network) -> impl Iterator<Item = &String> {
+    let is_known = ["", "default", &network.driver].contains(&network.ipam.driver.as_str());
+    let keys = network.ipam.options.keys();
+    keys.filter(move |key| is_known || may_be_ours(key))
+}
+
+/// Returns whether a key could be meant for Weave Net, in a place that other programs use too.
+pub fn may_be_ours(key: &str) -> bool {
+    let key = key.trim().to_ascii_lowercase();
+    key.contains("weave") || key.starts_with("works.")
+}
+
 /// Returns how to correct a key, or `None` if it is correct or belongs to another program.
 fn hint(place: Place, key: &str) -> Option<String> {
     let normalised = key.trim().to_ascii_lowercase();
@@ -96,18 +110,21 @@ fn hint(place: Place, key: &str) -> Option<String> {
         return Some(format!("did you mean {meant}?"));
     }
 
+    // Only the driver reads its options, whereas labels are shared with other programs.
+    let is_option = matches!(place, Place::NetworkOption | Place::IpamOption);
+    let is_encryption = place == Place::NetworkOption && key == ENCRYPTED_OPTION;
+    if is_encryption || (is_option && key.starts_with(DOCKER_PREFIX)) {
+        return None;
+    }
+
     // Computing edit distances for every label of every container would be too slow.
-    let may_be_ours = normalised.contains("weave") || normalised.starts_with("works.");
-    if !may_be_ours || key == ROLE_LABEL {
+    if !is_option && (!may_be_ours(key) || key == ROLE_LABEL) {
         return None;
     }
 
     let Some((meant, places)) = closest(&normalised) else {
-        // A key that resembles none of ours is a mistake only if it has our prefix.
-        if !normalised.starts_with(PREFIX) {
-            return None;
-        }
-        return Some(list_keys(place));
+        // A label that resembles none of ours is a mistake only if it has our prefix.
+        return (is_option || normalised.starts_with(PREFIX)).then(|| list_keys(place));
     };
 
     match (meant == key, places.contains(&place)) {
@@ -164,14 +181,27 @@ fn closest(key: &str) -> Option<(&'static str, &'static [Place])> {
 /// Replaces a prefix that is a variation of ours.
 fn with_our_prefix(key: &str) -> String {
     let mut name = key;
-    while let Some((word, rest)) = name.split_once(['.', '-', '_', '/'])
+    while let Some((word, rest)) = name.split_once(SEPARATORS)
         && PREFIX_WORDS.contains(&word)
     {
         name = rest;
     }
 
     // A key with a mistyped prefix, such as `works.waeve.allow`, is compared as it is.
-    if name == key || name.contains('.') {
+    if name == key {
+        return key.to_owned();
+    }
+
+    // An invented restriction, such as `weave.policy.allow`, would leave the container open.
+    for word in name.split(SEPARATORS) {
+        if let Some(meant) = [ALLOW, EGRESS]
+            .iter()
+            .find(|one| one[PREFIX.len()..] == *word)
+        {
+            return (*meant).to_owned();
+        }
+    }
+    if name.contains('.') {
         return key.to_owned();
     }
     format!("{PREFIX}{name}")
@@ -188,9 +218,7 @@ fn list_keys(place: Place) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weave_common::labels::keys::{
-        ADDRESSES, AUDIT, EGRESS, FIXED_IP, GATEWAY, PUBLISH, REPLICAS,
-    };
+    use weave_common::labels::keys::{ADDRESSES, AUDIT, FIXED_IP, GATEWAY, PUBLISH, REPLICAS};
 
     use super::*;
 
@@ -220,9 +248,9 @@ mod tests {
             "weave.alow",
             "weave_allow",
             "weave.works/allow",
-            "io.weave.allow",
+            "weave.policy.allow",
+            "weave.allow-from",
             "works.weavenet.allow",
-            "com.weaveworks.allow",
             "works.allow",
         ] {
             let error = check(Place::NetworkOption, [&key.to_owned()]).unwrap_err();
@@ -247,12 +275,24 @@ mod tests {
         for key in [
             "allow",
             "weave.version",
-            "io.weaver.allow",
+            "io.weave.gateway",
+            "net.weave.allow",
             "traefik.http.routers.weave.gateway",
             ROLE_LABEL,
         ] {
             assert_eq!(hint(Place::ContainerLabel, key), None, "{key}");
         }
+    }
+
+    #[test]
+    fn an_option_must_be_ours_or_dockers() {
+        for place in [Place::NetworkOption, Place::IpamOption] {
+            for key in ["secure", "egress", "mtu", "io.weave.gateway"] {
+                assert!(hint(place, key).is_some(), "{key}");
+            }
+            assert_eq!(hint(place, "com.docker.network.driver.mtu"), None);
+        }
+        assert!(hint(Place::IpamOption, ENCRYPTED_OPTION).is_some());
     }
 
     #[test]

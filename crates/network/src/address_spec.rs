@@ -58,10 +58,7 @@ fn parse_subnet(part: &str, text: &str) -> Result<IpNet, ParseError> {
         return Err(ParseError::new(expected, text));
     };
 
-    if subnet.addr() != subnet.network() {
-        let expected = "the subnet's own address after net:, with no host bits set";
-        return Err(ParseError::new(expected, text));
-    }
+    weave_common::subnet::parse(part)?;
     if !has_room_for_hosts(subnet) {
         let expected = "a subnet with room for hosts: /30 or larger";
         return Err(ParseError::new(expected, text));
@@ -112,7 +109,7 @@ mod tests {
     fn invalid_input_reports_the_expected_form() {
         for (text, expected) in [
             ("10.2.1.5", "prefix length"),
-            ("net:10.2.1.5/24", "no host bits"),
+            ("net:10.2.1.5/24", "without host bits"),
             ("net:10.2.1.0/31", "/30 or larger"),
             ("net:", "a subnet like"),
             ("10.2.1.0/24", "not a network or broadcast"),

@@ -39,7 +39,7 @@ pub(super) async fn check(
         Err(error) => return Err(failed(error)),
     };
     keys::check(Place::NetworkLabel, network.labels.keys())?;
-    keys::check(Place::IpamOption, network.ipam.options.keys())?;
+    keys::check(Place::IpamOption, keys::ipam_keys(&network))?;
 
     // The first container must not be open until the network is next compared with the others.
     if spec.options.access.allow.is_none()

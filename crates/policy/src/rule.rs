@@ -8,6 +8,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weave_common::port_range::{parse_numbers, split_protocol};
+use weave_common::subnet;
 use weave_common::text;
 use weave_common::types::{ParseError, as_text};
 
@@ -220,7 +221,7 @@ impl FromStr for Source {
             return Ok(Self::Any);
         }
 
-        match parse_exact_subnet(text)? {
+        match subnet::parse(text)? {
             Some(subnet) => Ok(Self::Subnet(subnet)),
             None => text.parse().map(Self::Named),
         }
@@ -329,7 +330,7 @@ pub(super) fn split_ports<T: FromStr<Err = ParseError>>(
 ) -> Result<(T, Option<PortRange>), ParseError> {
     // The colons of an IPv6 address do not introduce a port.
     let (party, ports) = match text.rsplit_once(':') {
-        Some((party, ports)) if parse_subnet(text).is_none() => (party.trim_end(), Some(ports)),
+        Some((party, ports)) if subnet::parse(text) == Ok(None) => (party.trim_end(), Some(ports)),
         _ => (text, None),
     };
 
@@ -337,29 +338,6 @@ pub(super) fn split_ports<T: FromStr<Err = ParseError>>(
     let party = party.parse().map_err(in_entry)?;
     let ports = ports.map(str::parse).transpose().map_err(in_entry)?;
     Ok((party, ports))
-}
-
-/// Like [`parse_subnet`], but fails if the subnet has host bits.
-pub(super) fn parse_exact_subnet(text: &str) -> Result<Option<IpNet>, ParseError> {
-    let subnet = parse_subnet(text);
-    if subnet.is_some_and(|subnet| subnet != subnet.trunc()) {
-        let expected = "a subnet without host bits, or an address without a prefix length";
-        return Err(ParseError::new(expected, text));
-    }
-    Ok(subnet)
-}
-
-/// Parses a subnet or a single address, optionally in brackets.
-fn parse_subnet(text: &str) -> Option<IpNet> {
-    let bracketed = text
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    let text = bracketed.unwrap_or(text);
-
-    if let Ok(address) = text.parse::<IpAddr>() {
-        return Some(address.into());
-    }
-    text.parse().ok()
 }
 
 impl fmt::Display for Rules {

@@ -10,6 +10,7 @@ use weave_network::VNI_OPTION;
 use weave_plugin::network_spec;
 
 use super::snapshot::Snapshot;
+use crate::reconcile::networks::connectivity::is_own;
 
 /// Docker's own drivers that accept options.
 const BUILT_IN_DRIVERS: [&str; 4] = ["bridge", "overlay", "macvlan", "ipvlan"];
@@ -43,12 +44,14 @@ pub(super) fn of_networks(snapshot: &Snapshot) -> Vec<Warning> {
             Place::NetworkOption
         };
 
-        for (place, map) in [
-            (option, &network.options),
-            (Place::IpamOption, &network.ipam.options),
-            (Place::NetworkLabel, &network.labels),
+        let is_ours = is_own(network, snapshot.plugin.as_deref());
+        for (place, mut all) in [
+            (option, Vec::from_iter(network.options.keys())),
+            (Place::IpamOption, keys::ipam_keys(network).collect()),
+            (Place::NetworkLabel, network.labels.keys().collect()),
         ] {
-            warnings.extend(describe(&network.name, keys::unknown(place, map.keys())));
+            all.retain(|key| is_ours || keys::may_be_ours(key));
+            warnings.extend(describe(&network.name, keys::unknown(place, all)));
         }
     }
     warnings

@@ -6,12 +6,13 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use weave_common::subnet;
 use weave_common::types::{DnsName, ParseError, as_text};
 
 use super::EGRESS;
 use super::reach::Reach;
 use crate::party::{Decision, Verdict};
-use crate::rule::{PortRange, Traffic, parse_exact_subnet, parse_list, split_ports, write_list};
+use crate::rule::{PortRange, Traffic, parse_list, split_ports, write_list};
 
 const INTERNET: &str = "internet";
 const PRIVATE: &str = "private";
@@ -288,7 +289,7 @@ impl FromStr for Destination {
         if text.eq_ignore_ascii_case(INTERNET) {
             return Ok(Self::Internet);
         }
-        if let Some(subnet) = parse_exact_subnet(text)? {
+        if let Some(subnet) = subnet::parse(text)? {
             return Ok(Self::Subnet(subnet));
         }
         text.parse().map(Self::Names)
@@ -303,7 +304,7 @@ impl FromStr for Names {
             Some((first, rest)) if first.eq_ignore_ascii_case(PRIVATE) => (true, rest.trim_start()),
             _ => (false, text),
         };
-        if is_private && (["*", INTERNET].contains(&text) || parse_exact_subnet(text)?.is_some()) {
+        if is_private && (["*", INTERNET].contains(&text) || subnet::parse(text)?.is_some()) {
             let expected = "`private` only before a name, as in `private db.example.com:5432`";
             return Err(ParseError::new(expected, text));
         }
