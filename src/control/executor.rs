@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use weave_attach::{AttachCommand, AttachError};
-use weave_common::peer_address::PeerAddress;
+use weave_common::peer_address::{MAX_LISTED_PEERS, PeerAddress};
 use weave_common::store::StoreError;
 use weave_common::task::run_blocking;
 use weave_common::types::{PeerId, Secret};
@@ -132,8 +132,19 @@ fn rotate_error(error: RotateError) -> ControlError {
 
 impl Executor {
     fn connect(&self, peers: Vec<PeerAddress>, replace: bool) -> Result<Vec<String>, ControlError> {
+        let configured = self.daemon.loaded.borrow().settings.peers.clone();
+        let mut future = run_blocking(|| Targets::load(&self.daemon.store));
+        future.connect(peers.clone(), replace, &configured);
+        if future.added().count() > MAX_LISTED_PEERS {
+            return Err(ControlError::Refused(format!(
+                "cannot list more than {MAX_LISTED_PEERS} hosts; a few are enough, because the others \
+                 are discovered"
+            )));
+        }
+
         // A stranger can generate an identity with a given short ID.
-        for host in self.daemon.mesh.status().waiting {
+        let status = self.daemon.mesh.status();
+        for host in &status.waiting {
             let id = host.id.to_string();
             let is_short_id = |name: String| name.len() >= 8 && name != id && id.starts_with(&name);
             if peers.iter().map(ToString::to_string).any(is_short_id) {
@@ -143,14 +154,24 @@ impl Executor {
             }
         }
 
-        let output = self.change_targets(|targets, configured| {
+        self.change_targets(|targets, configured| {
             targets.connect(peers.clone(), replace, configured);
             Vec::new()
         })?;
 
         // Unlike a list in the settings, this command also admits a host that has been replaced.
         self.daemon.mesh.trust_again(&peers);
-        Ok(output)
+
+        // The list does not change if it has had the address of such a host.
+        let names = to_strings(peers.iter());
+        let listed = status
+            .targets
+            .iter()
+            .filter(|one| names.contains(&one.target));
+        let addresses = Vec::from_iter(listed.flat_map(|one| &one.addresses).map(|one| one.ip()));
+        let mut admitted = status.waiting;
+        admitted.retain(|host| addresses.contains(&host.address));
+        Ok(to_strings(admitted.iter().map(|host| &host.nickname)))
     }
 
     /// Removes `peers` from the targets, and returns those that were not among them.

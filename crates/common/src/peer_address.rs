@@ -14,7 +14,7 @@ const MAX_HOST_NAME: usize = 253;
 const MAX_LABEL: usize = 63;
 
 /// Maximum number of peers in a file. The daemon keeps dialling each of them.
-const MAX_LISTED_PEERS: usize = 1024;
+pub const MAX_LISTED_PEERS: usize = 1024;
 
 /// The address of a peer, as `HOST[:PORT]`. An IPv6 address with a port must be in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

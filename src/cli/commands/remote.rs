@@ -70,6 +70,11 @@ pub(in crate::cli) async fn change(
     {
         outcome.add(change);
     }
+    if matches!(command, Command::Connect { .. }) {
+        for host in &response {
+            outcome.add(format!("admitted {host}"));
+        }
+    }
     if matches!(command, Command::Attachments(_) | Command::Ipam(_)) {
         outcome = outcome.with_addresses(response);
     }

@@ -35,7 +35,10 @@ pub enum Refusal {
     )]
     PasswordReplacedThere,
     /// Only the remote host has a password.
-    #[error("the remote host requires a password: set WEAVE_PASSWORD on this host too")]
+    #[error(
+        "the remote host requires a password or is in a swarm: set its WEAVE_PASSWORD on this host \
+         too, or join its swarm if it has none"
+    )]
     PasswordMissingHere,
     /// Only this host has a password.
     #[error("this host requires a password: set WEAVE_PASSWORD on the remote host too")]

@@ -56,6 +56,15 @@ mesh_ready 2
 assert_contains "$(launch 3 $(peer_list 2))" 'waiting to be admitted'
 assert_outside 3
 
+scenario 'a member that lists it admits it, and says so each time'
+for _ in 1 2; do
+  wait_for 20 is_waiting 2 3
+  assert_contains "$(weave 2 connect $UNDERLAY.3 2>&1)" 'admitted host3'
+  assert_inside 3
+  reset_host 3
+  launch 3 $(peer_list 2) >/dev/null
+done
+
 scenario 'it joins with the key'
 WEAVE_PASSWORD=$key launch 3 >/dev/null
 assert_inside 3
