@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
+use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
+use weave_common::types::Mac;
 
 use super::address::family;
 use super::netlink::{Message, Netlink, Result};
@@ -18,13 +20,24 @@ pub enum Reachability {
     Unconfirmed,
 }
 
+/// An entry that the kernel has resolved.
+#[derive(Debug, Clone, Copy)]
+pub struct Neighbour {
+    /// The index of its interface.
+    pub device: u32,
+    /// Its MAC address, if that interface is Ethernet.
+    pub mac: Option<Mac>,
+    /// Whether it is known to respond.
+    pub reachability: Reachability,
+}
+
 impl Netlink {
-    /// Returns the interface index and the state of the neighbour with `address`, or `None` unless
+    /// Returns the neighbour with `address`, or `None` unless
     /// the kernel has resolved it. A permanent entry does not count.
     ///
     /// # Errors
     /// Fails if the neighbours cannot be listed.
-    pub fn neighbour(&mut self, address: IpAddr) -> Result<Option<(u32, Reachability)>> {
+    pub fn neighbour(&mut self, address: IpAddr) -> Result<Option<Neighbour>> {
         let mut request = NeighbourMessage::default();
         request.header.family = family(address);
 
@@ -39,10 +52,32 @@ impl Netlink {
                     }
                     _ => continue,
                 };
-                return Ok(Some((entry.header.ifindex, reachability)));
+                let mac = entry.attributes.iter().find_map(|one| match one {
+                    NeighbourAttribute::LinkLayerAddress(bytes) => bytes.as_slice().try_into().ok(),
+                    _ => None,
+                });
+                return Ok(Some(Neighbour {
+                    device: entry.header.ifindex,
+                    mac: mac.map(Mac::new),
+                    reachability,
+                }));
             }
         }
         Ok(None)
+    }
+
+    /// Makes the kernel resolve `address`, as it would for a packet.
+    ///
+    /// # Errors
+    /// Fails if there is no such device.
+    pub fn resolve_neighbour(&mut self, device: u32, address: IpAddr) -> Result<()> {
+        let mut entry = NeighbourMessage::default();
+        entry.header.family = family(address);
+        entry.header.ifindex = device;
+        entry.header.flags = NeighbourFlags::Use;
+        entry.attributes = vec![destination(address)];
+        let request = (Message::NewNeighbour(entry), NLM_F_CREATE);
+        self.request(request).map(drop)
     }
 
     /// Makes the kernel send a request to a resolved neighbour, which is unconfirmed until it

@@ -47,6 +47,8 @@ pub struct IpRoute {
 pub struct SelectedRoute {
     /// The source address of the packets.
     pub source: IpAddr,
+    /// The next hop, unless the destination is on the link.
+    pub gateway: Option<IpAddr>,
     /// The indexes of the output interfaces. A multipath route has several.
     pub interfaces: BTreeSet<u32>,
 }
@@ -147,6 +149,7 @@ impl Netlink {
 pub fn look_up(to: IpAddr) -> io::Result<Option<SelectedRoute>> {
     let socket = nfnetlink::connect(SockProtocol::NetlinkRoute)?;
     let mut source = None;
+    let mut gateway = None;
     let mut interfaces = BTreeSet::new();
 
     // An ordinary lookup selects the source and one next hop. Only the FIB's entry has all of those.
@@ -161,6 +164,7 @@ pub fn look_up(to: IpAddr) -> io::Result<Option<SelectedRoute>> {
             let find = |kind| nfnetlink::find_attribute(attributes, kind);
             if flags.is_empty() {
                 source = find(libc::RTA_PREFSRC).and_then(nfnetlink::address);
+                gateway = find(libc::RTA_GATEWAY).and_then(nfnetlink::address);
                 let index = find(libc::RTA_OIF).and_then(|bytes| bytes.first_chunk());
                 interfaces.extend(index.copied().map(u32::from_ne_bytes));
             }
@@ -174,7 +178,11 @@ pub fn look_up(to: IpAddr) -> io::Result<Option<SelectedRoute>> {
     }
 
     let source = source.filter(|_| !interfaces.is_empty());
-    Ok(source.map(|source| SelectedRoute { source, interfaces }))
+    Ok(source.map(|source| SelectedRoute {
+        source,
+        gateway,
+        interfaces,
+    }))
 }
 
 /// Returns the interface of each `struct rtnexthop` (linux/rtnetlink.h) in `RTA_MULTIPATH`.

@@ -6,6 +6,7 @@ mod firewall;
 mod gwbridge;
 mod probe;
 mod published;
+mod router;
 mod services;
 mod source;
 
@@ -776,6 +777,23 @@ impl<'a> Tracer<'a> {
 
     /// Checks the way to an address that no container has.
     async fn follow_external(&self, address: IpAddr) -> Result<Forecast, CommandError> {
+        // A router's policy covers its further addresses too.
+        let mac = router::next_hop(&self.namespace, address, |hop| self.is_on_link(hop))?;
+        let is_same_family = |own: &&IpAddr| own.is_ipv4() == address.is_ipv4();
+        for router in self
+            .report
+            .endpoints
+            .iter()
+            .filter(|one| Some(one.mac) == mac)
+        {
+            if let Some(source) = self.source_on(router)
+                && let Some(&own) = router.addresses.iter().find(is_same_family)
+                && self.check_policy(source, own).await? == Forecast::Denied
+            {
+                return Ok(Forecast::Denied);
+            }
+        }
+
         let verdict = self.check_egress(address).await?;
         if verdict.is_none() {
             let text =

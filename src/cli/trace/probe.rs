@@ -145,14 +145,14 @@ async fn confirm_neighbours(
     loop {
         let mut confirmed = 0;
         for &address in addresses {
-            let Some((device, reachability)) = netlink.neighbour(address)? else {
+            let Some(neighbour) = netlink.neighbour(address)? else {
                 continue;
             };
 
             if !solicited.contains(&address) {
-                netlink.solicit_neighbour(device, address)?;
+                netlink.solicit_neighbour(neighbour.device, address)?;
                 solicited.insert(address);
-            } else if matches!(reachability, Reachability::Confirmed) {
+            } else if neighbour.reachability == Reachability::Confirmed {
                 confirmed += 1;
             }
         }

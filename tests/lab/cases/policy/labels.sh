@@ -99,7 +99,10 @@ assert_contains "$(weave 2 flows --denied 2>&1)" "in its label $ADDRESSES"
 assert_allowed 2 router tcp 10.40.0.10 81 1 10.40.9.1
 assert_denied 2 router tcp 10.40.0.10 80 1 10.40.9.1
 assert_denied 2 router tcp 10.40.0.10 80 1 10.40.0.3
-d 2 rm -f router >/dev/null
+run 2 guarded web $(at 97) --label $ADDRESSES=10.40.16.0/24 --label works.weave.allow=none
+inside 2 guarded ip address add 10.40.16.1/32 dev eth0
+assert_exit 4 'policy denies' weave 2 trace other 10.40.16.1:80
+d 2 rm -f router guarded >/dev/null
 inside 2 other ip address del 10.40.0.3/32 dev eth0
 
 scenario 'a DHCP client needs a label'
