@@ -37,10 +37,14 @@ pub(super) async fn watch(containers: watch::Sender<Containers>) {
 
         tokio::select! {
             _ = updates.changed() => {}
-            Some(Ok((result, id, pid))) = exits.join_next() => match result {
-                Ok(()) => _ = containers.send_if_modified(|all| all.handle_process_end(&id, pid)),
+            Some(joined) = exits.join_next() => match joined {
+                Ok((Ok(()), id, pid)) => _ = containers.send_if_modified(|all| all.handle_process_end(&id, pid)),
                 // Most often, the process was too short-lived, and Docker is about to report that.
-                Err(error) => debug!(%error, id, pid, "failed to watch a container's process"),
+                Ok((Err(error), id, pid)) => {
+                    debug!(%error, id, pid, "failed to watch a container's process");
+                }
+                // The task has been aborted above.
+                Err(_) => {}
             }
         }
     }
