@@ -11,10 +11,14 @@ use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::tick;
 use weave_common::warnings::{Code, Warning, Warnings};
+use weave_docker::data_root::DataRoot;
 use weave_docker::engine::Engine;
 use weave_docker::mirror::{Containers, Mirror};
 
 const INTERVAL: Duration = Duration::from_secs(10);
+
+/// The number of checks within which an ordinary restart of dockerd ends.
+const RESTART_CHECKS: u32 = 4;
 
 /// A ping takes no locks in the Engine, so even a busy one responds well within this time.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,8 +31,10 @@ pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings
     let engine = engine.with_timeout(PING_TIMEOUT);
     let disk = warnings.source("disk");
     let hanging = warnings.source("docker");
+    let dead = warnings.source("dockerd");
     let failing_query = warnings.source("query");
     let oversized = warnings.source("");
+    let mut absent_checks = 0;
     loop {
         tick::sleep(INTERVAL).await;
 
@@ -39,6 +45,11 @@ pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings
         let is_connected = *docker.is_connected.borrow();
         let hangs = is_connected && engine.hangs().await;
         hanging.replace(hangs.then(engine_warning));
+
+        // The service can run on a host that has never had Docker.
+        absent_checks = if is_connected { 0 } else { absent_checks + 1 };
+        let is_dead = absent_checks >= RESTART_CHECKS && DataRoot::load(&store).is_some();
+        dead.replace(is_dead.then(dead_engine_warning));
 
         let failure = engine.lasting_failure().filter(|_| is_connected && !hangs);
         failing_query.replace(failure.as_deref().map(query_warning));
@@ -93,6 +104,12 @@ fn query_warning(error: &str) -> Warning {
     let message = format!("a query keeps failing, so names, ports and cleanup may lag: {error}");
     let remedy = "check that `docker ps` responds within a few seconds, and read Docker's log";
     Warning::new(Code::DOCKER_SLOW, message, remedy).outage()
+}
+
+fn dead_engine_warning() -> Warning {
+    let message = "dockerd is not running or has not finished starting, so no container can start";
+    let remedy = "see `journalctl -u docker` for the cause, and run `systemctl start docker`";
+    Warning::new(Code::DOCKER_DOWN, message, remedy).outage()
 }
 
 fn engine_warning() -> Warning {

@@ -80,7 +80,8 @@ fn failed_host(host: &LostHost, health: &HealthStatus, names: &Nicknames) -> War
 
     let remedy = format!(
         "{remedy}; if it is gone for good, start its services on another host and run `weave \
-         remove HOST` (in a swarm, after `docker node rm`)"
+         remove {}` (in a swarm, after `docker node rm`)",
+        names.argument(host.peer)
     );
     Warning::new(Code::HOST_UNREACHABLE, message, remedy)
         .about(name)
@@ -91,7 +92,8 @@ fn drained_host(host: &LostHost, names: &Nicknames) -> Warning {
     let name = names.unique(host.peer);
     let (message, remedy) = describe(host, &name);
     let message = format!("{message}; no service is affected");
-    let remedy = format!("{remedy}; if it is gone for good, run `weave remove HOST`");
+    let argument = names.argument(host.peer);
+    let remedy = format!("{remedy}; if it is gone for good, run `weave remove {argument}`");
     Warning::new(Code::HOST_STOPPED, message, remedy).about(name)
 }
 

@@ -70,6 +70,11 @@ impl Health {
         self.update(|table| table.set_leaving(is_leaving));
     }
 
+    /// Sets the former identities of rebuilt hosts, which are missed only for their services.
+    pub fn set_replaced(&self, replaced: BTreeSet<PeerId>) {
+        self.table.lock().set_replaced(replaced);
+    }
+
     /// Replaces this host's services, which are given by name.
     pub fn set_services(&self, services: &BTreeMap<String, Placement>) {
         self.update(|table| table.set_services(services));

@@ -39,6 +39,8 @@ pub(super) struct Table {
     addresses: Vec<AddressUsage>,
     /// Whether Docker has listed the local services since the daemon started.
     knows_services: bool,
+    /// The former identities of rebuilt hosts.
+    replaced: BTreeSet<PeerId>,
     /// The services whose records have changed; `None` unless a swarm manager follows them.
     changed_services: Option<BTreeSet<String>>,
 }
@@ -70,6 +72,7 @@ impl Table {
             hosts: BTreeMap::from([(own_id, own)]),
             addresses: Vec::new(),
             knows_services: false,
+            replaced: BTreeSet::new(),
             changed_services: None,
         }
     }
@@ -139,6 +142,10 @@ impl Table {
         self.own().condition.0.is_leaving = is_leaving;
     }
 
+    pub(super) fn set_replaced(&mut self, replaced: BTreeSet<PeerId>) {
+        self.replaced = replaced;
+    }
+
     pub(super) fn set_stopping(&mut self, has_open_ports: bool) {
         let may_be_needed = has_open_ports || !self.knows_services;
         self.own().stop = Some(Stop { may_be_needed });
@@ -172,10 +179,24 @@ impl Table {
         records
     }
 
+    /// Returns whether a host is not missed, because it has left, or has been rebuilt and all of its
+    /// services run again.
+    fn has_left(&self, peer: PeerId, host: &Host) -> bool {
+        let runs_again = |name: &[u8]| {
+            let mut others = self.hosts.values();
+            others.any(|other| other.absent_since.is_none() && other.runs(name))
+        };
+        let mut services = host.services.0.iter().take(MAX_SERVICES);
+        host.condition.0.is_leaving
+            || (self.replaced.contains(&peer)
+                && host.absent_since.is_some()
+                && services.all(|(name, _)| !host.runs(name) || runs_again(name)))
+    }
+
     fn departed_hosts(&self) -> Vec<PeerId> {
         let mut departed = Vec::new();
         for (peer, host) in &self.hosts {
-            if host.absent_since.is_some() && host.condition.0.is_leaving {
+            if host.absent_since.is_some() && self.has_left(*peer, host) {
                 departed.push(*peer);
             }
         }
@@ -207,7 +228,7 @@ impl Table {
                 continue;
             };
 
-            if !condition.is_leaving && host.presence == Presence::Failed {
+            if host.presence == Presence::Failed && !self.has_left(peer, host) {
                 let unreachable_seconds = now.saturating_duration_since(since).as_secs();
                 status.lost_hosts.push(LostHost {
                     peer,
@@ -266,7 +287,7 @@ impl Table {
         for (&peer, host) in self
             .hosts
             .iter()
-            .filter(|(_, host)| !host.condition.0.is_leaving)
+            .filter(|(peer, host)| !self.has_left(**peer, host))
         {
             let (services, presence) = &host.services;
             for (name, value) in services.iter().take(MAX_SERVICES) {
@@ -288,6 +309,11 @@ impl Table {
 }
 
 impl Host {
+    fn runs(&self, service: &[u8]) -> bool {
+        let placement = self.services.0.get(service).and_then(Placement::decode);
+        placement.is_some_and(|placement| placement.containers > 0)
+    }
+
     fn is_drained(&self) -> bool {
         // A manager also has records for the services of other nodes.
         for (_, value) in self.services.0.iter().take(MAX_SERVICES) {
@@ -454,6 +480,19 @@ mod tests {
         pair.own
             .handle_mesh_event(MeshEvent::Forgotten { peer: OTHER }, Instant::now());
         assert_eq!(pair.own.status(Instant::now()), HealthStatus::default());
+    }
+
+    #[test]
+    fn a_rebuilt_host_is_missed_until_its_services_run_again() {
+        let mut pair = Pair::new();
+        pair.other.set_services(&database());
+        pair.own.set_replaced([OTHER].into());
+        assert_eq!(pair.status(Presence::Failed).lost_hosts.len(), 1);
+
+        pair.own.set_services(&database());
+        let status = pair.status(Presence::Failed);
+        assert_eq!(status.lost_hosts, []);
+        assert_eq!(status.services[0].hosts.len(), 1);
     }
 
     #[test]

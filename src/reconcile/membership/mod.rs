@@ -38,6 +38,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         tasks.spawn(rebuilt_hosts::reclaim(
             daemon.mesh.clone(),
             daemon.ipam.clone(),
+            daemon.health.clone(),
             daemon.store.clone(),
             takeover_after,
         ));

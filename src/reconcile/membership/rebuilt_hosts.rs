@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use tracing::debug;
 use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::types::PeerId;
+use weave_health::Health;
 use weave_ipam::Ipam;
 use weave_mesh::{Mesh, PeerStatus};
 
@@ -29,11 +30,18 @@ const DOCUMENT: Document<Memory, Discard> = Document::new("rebuilt-hosts");
 ///
 /// The mesh keeps the peer for `takeover_after`, like any dead host, so that `weave remove` can still
 /// shut out whoever has the old disk.
-pub(super) async fn reclaim(mesh: Mesh, ipam: Ipam, store: Store, takeover_after: Duration) {
+pub(super) async fn reclaim(
+    mesh: Mesh,
+    ipam: Ipam,
+    health: Health,
+    store: Store,
+    takeover_after: Duration,
+) {
     let mut predecessors = Predecessors::load(&store);
     loop {
         let peers = Vec::from_iter(mesh.candidates().into_iter().map(|known| known.peer));
         let due = predecessors.poll(&peers, Instant::now());
+        health.set_replaced(due.keys().copied().collect());
 
         // A failure needs no warning, because the status reports the host that is in the way.
         if let Err(error) = ipam.remove_peers(&due.keys().copied().collect()).await {

@@ -155,7 +155,7 @@ impl<'a> Slot<'a> {
         let current = tasks.pop()?;
         let other_version = tasks
             .iter()
-            .rposition(|task| task.spec != current.spec || task.updated_at < update_started_at);
+            .rposition(|task| task.spec != current.spec || ended_at(task) < update_started_at);
         Some(Self {
             earlier: tasks.split_off(other_version.map_or(0, |index| index + 1)),
             current,
@@ -180,16 +180,16 @@ impl<'a> Slot<'a> {
         }
 
         let is_futile = |task: &Task| {
-            task.status.state == "rejected" || task.updated_at.since(task.created_at) < FUTILE_TASK
+            task.status.state == "rejected" || ended_at(task).since(task.created_at) < FUTILE_TASK
         };
         if self.current.is_terminal() && !is_futile(self.current) {
-            return self.current.updated_at;
+            return ended_at(self.current);
         }
 
         let futile = self.earlier.iter().rev().take_while(|task| is_futile(task));
         futile
             .last()
-            .map_or(self.current.updated_at, |first| first.updated_at)
+            .map_or(self.current.updated_at, |first| ended_at(first))
     }
 
     /// Returns whether the last task has failed for good. Swarm would have created its successor in
@@ -202,7 +202,7 @@ impl<'a> Slot<'a> {
         let mut runs = FailedRuns::default();
         for task in &self.earlier {
             if task.status.state == "failed" {
-                runs.record(task.updated_at.since(task.created_at));
+                runs.record(ended_at(task).since(task.created_at));
             } else {
                 runs = FailedRuns::default();
             }
@@ -247,6 +247,11 @@ impl<'a> Slot<'a> {
         }
         format!("a task is in the state {}", self.current.status.state)
     }
+}
+
+/// Returns when a task ended. Swarm also updates a task whenever its node registers again.
+fn ended_at(task: &Task) -> Timestamp {
+    Timestamp(task.status.timestamp.0.or(task.updated_at.0))
 }
 
 /// Returns the slots that should have a task.
@@ -385,6 +390,16 @@ mod tests {
             let fault = slots.judge(&replicated(1, "any"), &tasks, &unavailable, at(201));
             assert_eq!(fault, None, "{states}");
         }
+    }
+
+    #[test]
+    fn old_crashes_stay_over_when_their_node_registers_again() {
+        let mut tasks = history("failed failed failed running");
+        for task in &mut tasks {
+            task.status.timestamp = task.updated_at;
+            task.updated_at = at(1000);
+        }
+        assert_eq!(judge(&replicated(1, "any"), &tasks, 1001), None);
     }
 
     #[test]

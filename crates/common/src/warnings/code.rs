@@ -62,6 +62,7 @@ codes! {
     SETTING_INVALID = "setting-invalid",
     STATE_UNREADABLE = "state-unreadable",
     STATE_UNWRITABLE = "state-unwritable",
+    DOCKER_DOWN = "docker-down",
     DOCKER_SLOW = "docker-slow",
     DOCKER_INCOMPATIBLE = "docker-incompatible",
     DAEMON_SLOW = "daemon-slow",

@@ -243,6 +243,8 @@ pub struct Task {
 
 /// The observed state of a [`Task`].
 pub struct TaskStatus {
+    /// When the task entered its state, by the clock of its node.
+    pub timestamp: Timestamp,
     /// `new`, `pending`, `running`, `shutdown`, ...
     pub state: String,
     /// Why the task has failed or cannot be scheduled; otherwise empty.

@@ -15,7 +15,7 @@ use crate::rule::{Name, Source, Traffic};
 use crate::status::Protected;
 use crate::workload::ALLOW;
 
-/// How long a listed client must keep trying an unlisted port. This exceeds the interval between
+/// How long a client must keep trying before that is an outage. This exceeds the interval between
 /// two readings of the counters, so that a single probe does not count.
 const PERSISTENCE: Duration = Duration::from_secs(15);
 
@@ -48,11 +48,14 @@ impl PolicyState {
             let Some((server, missing)) = self.server_of(&record.sighting, protected) else {
                 continue;
             };
-            let source = unmatched_source(&record.sighting, server, missing);
+            let source = unmatched_source(&record.sighting, server, &missing);
             record.is_unwanted |= source.is_none();
 
             let is_served = served.contains(&(key.client.group(), key.server.group()));
-            let cause = if let Some(source) = source.filter(|_| !record.is_unwanted) {
+            let mut is_outage = record.seen >= record.active_since + PERSISTENCE;
+            let cause = if let Some((source, is_typo)) = source.filter(|_| !record.is_unwanted) {
+                // Otherwise the allowed client may just be stopped, and this one rightly denied.
+                is_outage &= is_typo;
                 format!("allows {source}, which matches no container")
             } else if !is_served && keeps_trying_unlisted_port(record, server) {
                 "allows it only on ports that it does not use".to_owned()
@@ -60,55 +63,65 @@ impl PolicyState {
                 continue;
             };
             let subject = format!("{} {}", key.client, key.server);
-            messages.insert(
-                subject,
-                format!(
-                    "network policy denies {} access to {} ({}): {ALLOW} {cause}",
-                    key.client, key.server, key.port
-                ),
+            let message = format!(
+                "network policy denies {} access to {} ({}): {ALLOW} {cause}",
+                key.client, key.server, key.port
             );
+            messages.insert(subject, (message, is_outage));
         }
 
         let remedy = format!(
             "correct {ALLOW} on the service, or recreate the container with a correct one; if the \
              denial is intended, stop the client"
         );
-        let warning = |(subject, message)| {
+        let warning = |(subject, (message, is_outage))| {
             Warning::new(Code::POLICY_LOCKOUT, message, &remedy)
                 .about(subject)
-                .outage()
+                .outage_if(is_outage)
         };
         messages.into_iter().map(warning).collect()
     }
 
-    /// Returns the local server of a flow from a container, with its sources that match nothing.
+    /// Returns the local server of a flow from a container, with its sources that match nothing on
+    /// any of its networks.
     fn server_of<'a>(
         &'a self,
         sighting: &Sighting,
         protected: &'a [Protected],
-    ) -> Option<(&'a Party, &'a [String])> {
+    ) -> Option<(&'a Party, Vec<String>)> {
         sighting.client.as_ref()?.identity.as_ref()?;
         let local = self.local.get(sighting.server_port.as_ref()?)?;
 
         let name = local.name();
-        let mut all = protected.iter();
-        let own = all.find(|one| one.container == name && one.segment == local.port.segment)?;
-        Some((&local.party, &own.missing_sources))
+        let mut ports = protected.iter().filter(|one| one.container == name);
+        let mut missing = ports.next()?.missing_sources.clone();
+        for port in ports {
+            missing.retain(|source| port.missing_sources.contains(source));
+        }
+        Some((&local.party, missing))
     }
 }
 
-/// Returns the sources for the flow's port that match nothing, and may be meant for its client.
-fn unmatched_source(sighting: &Sighting, server: &Party, missing: &[String]) -> Option<String> {
+/// Returns the sources for the flow's port that match nothing, and may be meant for its client, and
+/// whether one of them resembles its name.
+fn unmatched_source(
+    sighting: &Sighting,
+    server: &Party,
+    missing: &[String],
+) -> Option<(String, bool)> {
     let key = &sighting.key;
     let client = sighting.client.as_ref()?;
     let is_same_project = key.client.project.is_some() && key.client.project == key.server.project;
 
     let mut unmatched = Vec::new();
+    let mut is_typo = false;
     for entry in server.entries().filter(|entry| entry.covers(key.port)) {
         if let Source::Named(name) = &entry.source
             && missing.contains(&name.to_string())
         {
-            if is_same_project || client.names().any(|own| resembles(name, &own)) {
+            let is_similar = client.names().any(|own| resembles(name, &own));
+            is_typo |= is_similar;
+            if is_same_project || is_similar {
                 unmatched.push(name.to_string());
             }
         } else if key.client.project != key.server.project {
@@ -116,7 +129,7 @@ fn unmatched_source(sighting: &Sighting, server: &Party, missing: &[String]) -> 
             return None;
         }
     }
-    (!unmatched.is_empty()).then(|| unmatched.join(" and "))
+    (!unmatched.is_empty()).then(|| (unmatched.join(" and "), is_typo))
 }
 
 /// Returns whether `source` is a client's name with a typing error, or without its project.

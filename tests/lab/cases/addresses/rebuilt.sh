@@ -32,7 +32,8 @@ for number in 1 2; do
   wait_for 10 nothing_lost $number
 done
 
-scenario 'the former identity can still be shut out'
+scenario 'the former identity is no outage, and can still be shut out'
+for number in 1 2; do wait_for 40 weave $number status --check; done
 for number in 1 2; do wait_for 10 d $number run --rm --network weave lab true; done
 assert_ne "$(peer_id 1)" "$former" 'the identity of host1'
 weave 1 remove --yes "$former" >/dev/null
