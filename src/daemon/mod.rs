@@ -50,6 +50,7 @@ use weave_plugin::calls::Drivers;
 use weave_plugin::failed_starts::{self, FailedStarts};
 use weave_plugin::fixed_owners::FixedOwners;
 use weave_plugin::name_owners::NameOwners;
+use weave_plugin::repeated_starts::RepeatedStarts;
 use weave_policy::Enforcer;
 use weave_proxy::{Proxy, bind_mounts};
 use weave_resolver::Resolver;
@@ -291,6 +292,14 @@ async fn build(
         .as_ref()
         .and_then(|dns| dns::start_interceptor(context, dns, mounts.clone(), egress.clone()));
 
+    let failed_starts = start_failed_starts(context, files.clone(), tasks);
+    let repeated_starts = RepeatedStarts::new(&context.paths);
+    tasks.spawn(repeated_starts.clone().run(
+        context.engine.for_background(),
+        context.docker.is_connected.clone(),
+        failed_starts.clone(),
+    ));
+
     // Release the requests that Docker has made so far. They need nothing that follows.
     context.drivers.send_replace(Some(Drivers {
         networks: networks.clone(),
@@ -308,7 +317,8 @@ async fn build(
         fixed_owners,
         swarm_tasks: Arc::new(services.clone()),
         failed_waits: Arc::default(),
-        failed_starts: start_failed_starts(context, files.clone(), tasks),
+        failed_starts,
+        repeated_starts,
         paths: context.paths.clone(),
     }));
     tasks.spawn(context.notify_when_ready());

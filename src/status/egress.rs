@@ -68,7 +68,8 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Vec<Warning>) {
         for gap in &gaps {
             let name = &container.name;
             let message = format!("the label {EGRESS} does not confine container {name}: {gap}");
-            warnings.push(Warning::new(Code::POLICY_GAP, message, remedies.join("; ")).about(name));
+            let warning = Warning::new(Code::POLICY_GAP, message, remedies.join("; "));
+            warnings.push(warning.about(name).outage());
         }
 
         // The user has accepted this gap.

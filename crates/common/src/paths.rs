@@ -87,6 +87,21 @@ impl Paths {
         self.root.join("run/weave/peer-records")
     }
 
+    /// Returns the file that holds the settings which the running dockerd has read from daemon.json.
+    pub fn loaded_docker_config(&self) -> PathBuf {
+        self.root.join("run/weave/loaded-docker-config")
+    }
+
+    /// Returns the file that the plugin's supervisor locks while it runs.
+    pub fn supervisor_lock(&self) -> PathBuf {
+        self.root.join("run/weave/supervisor.lock")
+    }
+
+    /// Returns the file that exists while containers wait for their start to be repeated.
+    pub fn refused_starts(&self) -> PathBuf {
+        self.root.join("run/weave/refused-starts")
+    }
+
     /// Returns the file that holds the plugin's recent log output.
     pub fn plugin_log(&self) -> PathBuf {
         self.root.join("run/weave/log")

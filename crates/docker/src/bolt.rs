@@ -1,12 +1,15 @@
 //! Reads a bbolt database while dockerd has it open (etcd-io/bbolt, `internal/common`).
 //!
 //! The file is a copy-on-write B+ tree, in the byte order of the host. Each transaction ends by
-//! writing one of two meta pages, and leaves the pages of its predecessor intact. A copy of the file
-//! is therefore consistent if no transaction has ended while it was made.
+//! writing one of two meta pages, and leaves the pages of its predecessor intact. What has been read is
+//! therefore consistent if no transaction has ended meanwhile.
+//!
+//! The file never shrinks, and old Engines let it grow to gigabytes, so only pages in use are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const MAGIC: u32 = 0xed0c_daed;
@@ -24,16 +27,19 @@ const META: usize = 56;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 
-/// How many copies are made before giving up on a busy database.
+/// How many attempts are made before giving up on a busy database.
 const ATTEMPTS: usize = 10;
 
-/// The keys of a bucket with their values, which may be further buckets.
-pub(crate) type Bucket<'a> = BTreeMap<&'a [u8], &'a [u8]>;
+/// The largest page that is read, with those that it overflows into. Swarm's objects have at most 4 MiB.
+const MAX_PAGE: usize = 64 << 20;
 
-/// A consistent copy of a database.
+/// The keys of a bucket with their values, which may be further buckets.
+pub(crate) type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A database as one transaction has left it.
 #[derive(Debug)]
-pub(crate) struct Snapshot {
-    bytes: Vec<u8>,
+pub(crate) struct Snapshot<'a> {
+    file: &'a File,
     meta: Meta,
 }
 
@@ -45,56 +51,53 @@ struct Meta {
     transaction: u64,
 }
 
-impl Snapshot {
-    /// Copies the database at `path`. Fails with `ResourceBusy` if it keeps changing.
-    pub(crate) fn read(path: &Path) -> io::Result<Self> {
-        for _ in 0..ATTEMPTS {
-            let snapshot = Self::new(std::fs::read(path)?).ok_or_else(unknown_format)?;
-
-            let mut start = Vec::new();
-            let length = 2 * snapshot.meta.page_size as u64;
-            File::open(path)?.take(length).read_to_end(&mut start)?;
-            if Meta::latest(&start) == Some(snapshot.meta) {
-                return Ok(snapshot);
-            }
+/// Decodes the database at `path`. `decode` returns `None` if that is damaged.
+///
+/// # Errors
+/// Fails with `ResourceBusy` if the database keeps changing.
+pub(crate) fn read<T>(path: &Path, decode: impl Fn(&Snapshot<'_>) -> Option<T>) -> io::Result<T> {
+    let file = File::open(path)?;
+    for _ in 0..ATTEMPTS {
+        let meta = Meta::latest(&file).ok_or_else(unknown_format)?;
+        let decoded = decode(&Snapshot { file: &file, meta });
+        if Meta::latest(&file) == Some(meta) {
+            return decoded.ok_or_else(unknown_format);
         }
-        Err(io::ErrorKind::ResourceBusy.into())
     }
+    Err(io::ErrorKind::ResourceBusy.into())
+}
 
-    /// Returns `None` unless `bytes` begin like a database.
-    pub(crate) fn new(bytes: Vec<u8>) -> Option<Self> {
-        let meta = Meta::latest(&bytes)?;
-        Some(Self { bytes, meta })
-    }
-
+impl Snapshot<'_> {
     /// Returns the outermost bucket, or `None` if it is damaged.
-    pub(crate) fn root(&self) -> Option<Bucket<'_>> {
+    pub(crate) fn root(&self) -> Option<Bucket> {
         self.tree(self.page(self.meta.root)?)
     }
 
     /// Returns the bucket that is the `value` of a key, or `None` if it is damaged.
-    pub(crate) fn bucket<'a>(&'a self, value: &'a [u8]) -> Option<Bucket<'a>> {
+    pub(crate) fn bucket(&self, value: &[u8]) -> Option<Bucket> {
         match u64::from_ne_bytes(array(value, 0)?) {
             // A small bucket has its only page inside the value.
-            0 => self.tree(value.get(BUCKET_HEADER..)?),
+            0 => self.tree(value.get(BUCKET_HEADER..)?.to_vec()),
             root => self.tree(self.page(root)?),
         }
     }
 
-    /// Returns the bytes from the start of a page on, since it can overflow into the following ones.
-    fn page(&self, id: u64) -> Option<&[u8]> {
-        let start = usize::try_from(id).ok()?.checked_mul(self.meta.page_size)?;
-        self.bytes.get(start..)
+    /// Reads a page, and those that it overflows into.
+    fn page(&self, id: u64) -> Option<Vec<u8>> {
+        let start = id.checked_mul(self.meta.page_size as u64)?;
+        let overflow = size(&read_at(self.file, start, PAGE_HEADER)?, 12)?;
+        let length = overflow.checked_add(1)?.checked_mul(self.meta.page_size)?;
+        read_at(self.file, start, length)
     }
 
-    fn tree<'a>(&'a self, root: &'a [u8]) -> Option<Bucket<'a>> {
+    fn tree(&self, root: Vec<u8>) -> Option<Bucket> {
         let mut bucket = Bucket::new();
         let mut visited = BTreeSet::new();
         let mut pages = vec![root];
 
         while let Some(page) = pages.pop() {
-            let kind = u16::from_ne_bytes(array(page, 8)?);
-            let count = u16::from_ne_bytes(array(page, 10)?);
+            let kind = u16::from_ne_bytes(array(&page, 8)?);
+            let count = u16::from_ne_bytes(array(&page, 10)?);
             for index in 0..usize::from(count) {
                 let element = page.get(PAGE_HEADER + index * ELEMENT..)?;
                 match kind {
@@ -108,7 +111,7 @@ impl Snapshot {
                     LEAF => {
                         let mut data = element.get(size(element, 4)?..)?;
                         let key = data.split_off(..size(element, 8)?)?;
-                        bucket.insert(key, data.get(..size(element, 12)?)?);
+                        bucket.insert(key.to_vec(), data.get(..size(element, 12)?)?.to_vec());
                     }
                     _ => return None,
                 }
@@ -120,10 +123,13 @@ impl Snapshot {
 
 impl Meta {
     /// Returns the later of the valid meta pages. One of them may be being written.
-    fn latest(file: &[u8]) -> Option<Self> {
-        let page_size = size(file, PAGE_HEADER + 8)?;
-        let pages = [0, page_size].into_iter();
-        let valid = pages.filter_map(|start| Self::parse(file.get(start..)?));
+    fn latest(file: &File) -> Option<Self> {
+        let read = |start| read_at(file, start, PAGE_HEADER + META + size_of::<u64>());
+        let first = read(0)?;
+        let second = read(size(&first, PAGE_HEADER + 8)? as u64);
+
+        let pages = [first].into_iter().chain(second);
+        let valid = pages.filter_map(|page| Self::parse(&page));
         valid.max_by_key(|meta| meta.transaction)
     }
 
@@ -145,11 +151,20 @@ impl Meta {
 }
 
 /// Returns the error for a database that cannot be decoded.
-pub(crate) fn unknown_format() -> io::Error {
+fn unknown_format() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         "it is damaged or has an unknown format",
     )
+}
+
+fn read_at(file: &File, start: u64, length: usize) -> Option<Vec<u8>> {
+    if length > MAX_PAGE {
+        return None;
+    }
+    let mut bytes = vec![0; length];
+    file.read_exact_at(&mut bytes, start).ok()?;
+    Some(bytes)
 }
 
 fn array<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {

@@ -18,8 +18,8 @@ pub mod engine;
 pub mod json;
 pub mod mirror;
 pub mod ports;
-mod protobuf;
 pub mod runtime;
+mod task_message;
 pub mod task_store;
 #[cfg(any(test, feature = "test-utils"))]
 pub mod testing;

@@ -8,26 +8,19 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
+use prost::Message;
 use weave_common::labels::LabelMap;
 
-use crate::bolt::{Snapshot, unknown_format};
+use crate::bolt::{self, Snapshot};
 use crate::engine::parse_address;
-use crate::protobuf::{Field, field, fields};
+use crate::task_message;
 
 /// The database of the node's tasks, below the data root. It has the format of bbolt, and a task is
 /// a Protocol Buffers message (swarmkit, `api/objects.proto`).
 pub const TASK_DATABASE: &str = "swarm/worker/tasks.db";
 
-/// The numbers of the fields of `Task`.
-const SERVICE_ID: u64 = 4;
-const SERVICE_ANNOTATIONS: u64 = 8;
-const DESIRED_STATE: u64 = 10;
-const NETWORKS: u64 = 11;
-const ENDPOINT: u64 = 12;
-const SPEC_VERSION: u64 = 14;
-
 /// The first of the desired states in which a task is stopped (swarmkit, `api/types.proto`).
-const SHUTDOWN: u64 = 640;
+const SHUTDOWN: i32 = 640;
 
 /// The tasks of a node by ID, including those that have ended recently.
 pub type Tasks = BTreeMap<String, Task>;
@@ -59,19 +52,16 @@ pub struct ServiceOnNetwork {
     pub vip: Option<Ipv4Addr>,
 }
 
-/// Reads the database at `path`. Without one, there are no tasks. This blocks.
+/// Reads the database at `path`. This blocks.
 ///
 /// # Errors
-/// Fails if the database is unreadable, has an unknown format, or keeps changing.
+/// Fails if the database is missing or unreadable, has an unknown format, or keeps changing.
 pub fn read(path: &Path) -> io::Result<Tasks> {
-    match Snapshot::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Tasks::new()),
-        snapshot => decode(&snapshot?).ok_or_else(unknown_format),
-    }
+    bolt::read(path, decode)
 }
 
 /// Each task is the key `data` in the bucket `v1/tasks/ID`.
-fn decode(database: &Snapshot) -> Option<Tasks> {
+fn decode(database: &Snapshot<'_>) -> Option<Tasks> {
     let mut tasks = Tasks::new();
     let root = database.root()?;
     if root.is_empty() {
@@ -80,47 +70,45 @@ fn decode(database: &Snapshot) -> Option<Tasks> {
 
     let version = database.bucket(root.get(&b"v1"[..])?)?;
     for (id, bucket) in database.bucket(version.get(&b"tasks"[..])?)? {
-        if let Some(message) = database.bucket(bucket)?.get(&b"data"[..]) {
-            tasks.insert(String::from_utf8_lossy(id).into_owned(), parse(message));
+        if let Some(bytes) = database.bucket(&bucket)?.get(&b"data"[..]) {
+            let message = task_message::Task::decode(bytes.as_slice()).ok()?;
+            tasks.insert(String::from_utf8(id).ok()?, task(message));
         }
     }
     Some(tasks)
 }
 
-fn parse(task: &[u8]) -> Task {
-    // A `NetworkAttachment` has the `Network` in field 1, which begins with its ID.
+fn task(message: task_message::Task) -> Task {
     let mut networks = BTreeMap::new();
-    for attachment in fields(task, NETWORKS) {
-        let id = field(field(attachment.bytes, 1).bytes, 1).text();
-        let aliases = fields(attachment.bytes, 3).map(Field::text).collect();
-        networks.insert(id, ServiceOnNetwork { aliases, vip: None });
+    for attachment in message.networks {
+        let aliases = attachment.aliases;
+        let service = ServiceOnNetwork { aliases, vip: None };
+        networks.insert(attachment.network.id, service);
     }
-
-    // An `Endpoint` lists pairs of a network ID and an address in field 3.
-    for vip in fields(field(task, ENDPOINT).bytes, 3) {
-        if let Some(network) = networks.get_mut(&field(vip.bytes, 1).text())
-            && let Some(IpAddr::V4(address)) = parse_address(&field(vip.bytes, 2).text())
+    for vip in message.endpoint.virtual_ips {
+        if let Some(network) = networks.get_mut(&vip.network_id)
+            && let Some(IpAddr::V4(address)) = parse_address(&vip.address)
         {
             network.vip = Some(address);
         }
     }
 
-    // `Annotations` have the name in field 1, and pairs of a key and a value in field 2.
-    let annotations = field(task, SERVICE_ANNOTATIONS).bytes;
-    let pair = |label: Field<'_>| (field(label.bytes, 1).text(), field(label.bytes, 2).text());
-
     Task {
-        service_id: field(task, SERVICE_ID).text(),
-        service: field(annotations, 1).text(),
-        service_labels: fields(annotations, 2).map(pair).collect(),
-        spec_version: field(field(task, SPEC_VERSION).bytes, 1).integer,
-        is_withdrawn: field(task, DESIRED_STATE).integer >= SHUTDOWN,
+        service_id: message.service_id,
+        service: message.service_annotations.name,
+        service_labels: message.service_annotations.labels,
+        spec_version: message.spec_version.index,
+        is_withdrawn: message.desired_state >= SHUTDOWN,
         networks,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use tempfile::NamedTempFile;
+
     use super::*;
 
     /// Engine 28 has written this for three tasks of `db` in endpoint mode `dnsrr`, and two of `web`
@@ -129,9 +117,15 @@ mod tests {
 
     const NETWORK: &str = "nm35hr8kip7h0w0ko1qjhtzai";
 
+    fn database() -> NamedTempFile {
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(&file, DATABASE).unwrap();
+        file
+    }
+
     #[test]
     fn a_real_database_has_the_names_and_the_withdrawn_tasks() {
-        let tasks = decode(&Snapshot::new(DATABASE.to_vec()).unwrap()).unwrap();
+        let tasks = read(database().path()).unwrap();
         let count = |service: &str, is_withdrawn: bool| {
             let of_service = tasks.values().filter(|task| task.service == service);
             of_service
@@ -151,23 +145,30 @@ mod tests {
     #[test]
     fn damage_causes_neither_a_panic_nor_a_loop() {
         let (page, headers) = (4096, 64);
+        let file = database();
+        let write = |offset: usize, value| file.as_file().write_all_at(&[value], offset as u64);
         for offset in (0..DATABASE.len()).filter(|offset| offset % page < headers) {
             for value in [0, 3, 0xff] {
-                let mut bytes = DATABASE.to_vec();
-                bytes[offset] = value;
-                let tasks = Snapshot::new(bytes).and_then(|snapshot| decode(&snapshot));
-                assert!(tasks.is_none_or(|tasks| tasks.len() <= 7), "{offset}");
+                write(offset, value).unwrap();
+                assert!(read(file.path()).unwrap_or_default().len() <= 7, "{offset}");
             }
+            write(offset, DATABASE[offset]).unwrap();
         }
     }
 
     #[test]
-    fn only_a_missing_file_counts_as_having_no_tasks() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("tasks.db");
-        assert_eq!(read(&path).unwrap(), Tasks::new());
+    fn unused_pages_are_not_read() {
+        let file = database();
+        file.as_file().set_len(1 << 40).unwrap();
+        assert_eq!(read(file.path()).unwrap().len(), 7);
+    }
 
-        std::fs::write(&path, &DATABASE[..8192]).unwrap();
-        assert_eq!(read(&path).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    #[test]
+    fn a_missing_or_truncated_file_is_an_error() {
+        let file = database();
+        file.as_file().set_len(8192).unwrap();
+        let kind = |path: &Path| read(path).unwrap_err().kind();
+        assert_eq!(kind(file.path()), io::ErrorKind::InvalidData);
+        assert_eq!(kind(Path::new("/nonexistent")), io::ErrorKind::NotFound);
     }
 }

@@ -4,33 +4,25 @@
 //! containers, during which the API does not respond. Docker writes a container's configuration
 //! before it reports the container as created (moby, `container/container.go`).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
-use tracing::debug;
-use weave_common::labels::{ContainerLabels, OVERSIZED};
+use weave_common::labels::ContainerLabels;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_common::swarm::SWARM_TASK;
 use weave_common::task::blocking;
 use weave_docker::abridge;
 use weave_docker::container_config::{CONFIG, ContainerConfig, State};
 use weave_docker::data_root::DataRoot;
 use weave_docker::engine::{ContainerImage, HostConfig};
 use weave_docker::mirror::Swarm;
-use weave_gateway::GATEWAY_LABELS;
-use weave_policy::{EGRESS, POLICY_LABELS};
 
 use super::data::DataMounts;
-use super::keys::{self, Place};
-use super::starting::{self, HOSTNAME, StartingContainer};
+use super::starting::{self, StartingContainer};
 
 const HOST_CONFIG: &str = "hostconfig.json";
 
@@ -45,50 +37,6 @@ pub struct ContainerFiles {
     store: Store,
     /// The Engine's last reported state, which includes its data root.
     pub(super) reported: watch::Receiver<Option<Swarm>>,
-    /// The mentions of each container. Labels never change, so each file is read only once.
-    mentions: Arc<Mutex<BTreeMap<OsString, Mentions>>>,
-}
-
-/// The kinds of Weave Net labels that occur in the configuration of one or more containers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Mentions {
-    pub policy: bool,
-    pub gateway: bool,
-    pub egress: bool,
-    /// A key that is meant for Weave Net, but has no effect on a container.
-    pub mistake: bool,
-    /// The label of a swarm task, whose service may have labels of ours.
-    pub task: bool,
-}
-
-impl Mentions {
-    /// What must be assumed of a configuration that cannot be read.
-    const ALL: Self = Self {
-        policy: true,
-        gateway: true,
-        egress: true,
-        mistake: true,
-        task: true,
-    };
-
-    /// Returns whether any label is meant for Weave Net.
-    pub(super) fn has_ours(self) -> bool {
-        self.policy || self.gateway || self.egress || self.mistake
-    }
-
-    fn of(labels: &ContainerLabels) -> Self {
-        if labels.has(OVERSIZED) {
-            return Self::ALL;
-        }
-
-        Self {
-            policy: POLICY_LABELS.iter().any(|key| labels.has(key)),
-            gateway: GATEWAY_LABELS.iter().any(|key| labels.has(key)),
-            egress: labels.has(EGRESS),
-            mistake: keys::check(Place::ContainerLabel, labels.keys()).is_err(),
-            task: labels.has(SWARM_TASK),
-        }
-    }
 }
 
 /// A container as its configuration describes it.
@@ -179,7 +127,6 @@ impl ContainerFiles {
             paths,
             store,
             reported,
-            mentions: Arc::default(),
         }
     }
 
@@ -233,59 +180,23 @@ impl ContainerFiles {
     }
 
     /// Returns the data root that the Engine has reported to this daemon.
-    pub(super) fn reported_root(&self) -> Option<DataRoot> {
+    fn reported_root(&self) -> Option<DataRoot> {
         let data_root = self.reported.borrow().as_ref()?.data_root.clone();
         Some(DataRoot { data_root })
     }
 
     /// Returns the data root of the running dockerd, or else the stored one.
-    pub(super) fn root_without_api(&self) -> Option<DataRoot> {
+    fn root_without_api(&self) -> Option<DataRoot> {
         DataRoot::in_use(&self.paths).or_else(|| DataRoot::load(&self.store))
     }
 
-    /// Returns the kinds of labels that the containers in the data root use, or `None` if there are
-    /// no containers. An unreadable container may use all kinds.
-    pub(super) fn scan(&self, root: &Path) -> io::Result<Option<Mentions>> {
-        let directory = root.join("containers");
-        let ids = fs::read_dir(&directory)?
-            .map(|entry| Ok(entry?.file_name()))
-            .collect::<io::Result<BTreeSet<_>>>()?;
-
-        let mut known = self.mentions.lock();
-        known.retain(|id, _| ids.contains(id));
-        let mut has_unreadable = false;
-        for id in ids {
-            if known.contains_key(&id) {
-                continue;
-            }
-            let labels = match ContainerConfig::read(&directory.join(&id)) {
-                // The container is being created or removed, unless Docker has begun to start it.
-                Err(error)
-                    if error.kind() == io::ErrorKind::NotFound
-                        && !directory.join(&id).join(HOSTNAME).exists() =>
-                {
-                    continue;
-                }
-                Err(error) => {
-                    debug!(%error, ?id, "failed to read the configuration of a container");
-                    has_unreadable = true;
-                    continue;
-                }
-                Ok(stored) => stored.config.labels,
-            };
-            known.insert(id, Mentions::of(&labels));
-        }
-
-        if has_unreadable {
-            return Ok(Some(Mentions::ALL));
-        }
-        Ok(known.values().copied().reduce(|all, one| Mentions {
-            policy: all.policy || one.policy,
-            gateway: all.gateway || one.gateway,
-            egress: all.egress || one.egress,
-            mistake: all.mistake || one.mistake,
-            task: all.task || one.task,
-        }))
+    /// Returns whether this host has no Docker, so that another program must be calling the driver.
+    pub(super) fn lacks_docker(&self) -> bool {
+        let has_containers = match fs::read_dir(self.root().join("containers")) {
+            Ok(mut entries) => entries.next().is_some(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        };
+        !has_containers && self.reported_root().is_none() && DataRoot::in_use(&self.paths).is_none()
     }
 }
 

@@ -2,12 +2,13 @@
 //! gateways.
 //!
 //! Docker passes neither to a network driver, and inspecting a container blocks while it is
-//! starting. Inspecting the network and listing containers do not. Even that is avoided on a host
-//! on which [no container](super::container_files) has any of our labels.
+//! starting. [Its files](super::container_files) describe it, also while the API is down. If they do
+//! not, inspecting the network and listing the containers does.
 //!
 //! Endpoint options would reach the driver, but older clients reject or mangle them. The lookup
 //! cannot wait for the `start` event, which arrives when the container is already running.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,16 +23,16 @@ use weave_common::store::Store;
 use weave_common::swarm::{SWARM_SERVICE_ID, SWARM_TASK};
 use weave_common::task::blocking;
 use weave_common::types::{EndpointId, NetworkId};
-use weave_docker::engine::{ContainerImage, Engine, EngineError, dockerd};
+use weave_docker::engine::{self, ContainerImage, Engine, EngineError};
 use weave_docker::mirror::{Container, Containers};
-use weave_docker::task_store::{self, TASK_DATABASE, Task, Tasks};
-use weave_gateway::{LabelError, Request, has_gateway_label};
-use weave_policy::{EGRESS, ExtraHost, Identity, Workload};
+use weave_docker::task_store::{self, TASK_DATABASE, Task};
+use weave_gateway::has_gateway_label;
+use weave_policy::{Identity, POLICY_LABELS, Workload};
 
-use super::container_files::{ContainerFiles, Mentions, StoredContainer};
+use super::container_files::{ContainerFiles, StoredContainer};
 use super::images::Images;
 use super::keys::{check_container, unknown};
-use super::service_labels::{self, Assigned, ServiceLabelError, ServicePolicies};
+use super::service_labels::{Assigned, ServicePolicies};
 use super::unstarted_tasks::{UnstartedTask, UnstartedTasks};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
@@ -43,9 +44,6 @@ const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The number of `Join` calls that a subscriber may lag behind. Docker makes tens per second at most.
 const JOIN_BACKLOG: usize = 256;
-
-/// The address in `--add-host` that stands for the host.
-const HOST_GATEWAY: &str = "host-gateway";
 
 /// A cloneable handle for looking up workloads.
 #[derive(Debug, Clone)]
@@ -59,37 +57,58 @@ pub struct Workloads {
     services: ServicePolicies,
 }
 
-/// A joining container's identity and parsed labels.
+/// A joining container.
 #[derive(Debug)]
 pub struct Joining {
-    /// The container's ID, if Docker's API has been asked and has responded.
-    pub id: Option<String>,
-    /// The container's names and network policy.
-    pub workload: Workload,
-    /// The gateway features that the container requests.
-    pub request: Result<Request, LabelError>,
-    /// The labels from which `request` was made.
+    /// The container's ID.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Its labels, resolved against its image if any of them is ours.
     pub labels: ContainerLabels,
+    /// The IDs of its networks by name. An ID is empty until it has been connected.
+    pub networks: BTreeMap<String, String>,
+    /// Whether it is running already.
+    pub is_running: bool,
+    /// Its description in Docker's files.
+    pub stored: io::Result<StoredContainer>,
+    /// Its swarm task, if it has one.
+    pub task: Option<Task>,
+    /// What it gets from its service.
+    pub service: Assigned,
+    /// Its names and network policy.
+    pub workload: Workload,
 }
 
-/// The reason why a container that may have outbound policy or a mistyped label must not start.
+/// The reason why the labels of a joining container are unknown.
 #[derive(Debug, Error)]
-#[error(
-    "cannot read the container's labels: {api}, and it is not in Docker's files: {files}; try again"
-)]
-pub struct Unidentified {
-    api: String,
-    files: io::Error,
+pub enum Unidentified {
+    /// Neither source describes it.
+    #[error("cannot read the container's labels: {api}, and it is not in Docker's files: {files}")]
+    Container {
+        /// Why the API has not.
+        api: String,
+        /// Why the files have not.
+        files: io::Error,
+    },
+    /// Its image is unknown.
+    #[error("cannot tell which of the container's labels come from its image: {0}")]
+    Image(String),
+    /// Its service is unknown.
+    #[error("cannot read the labels of the task's service in Docker's data root: {0}")]
+    Service(io::Error),
 }
 
 /// Returns whether Weave Net has to know which of a container's labels come from its image.
 pub fn depends_on_image(labels: &ContainerLabels) -> bool {
+    has_our_keys(labels) || Workload::depends_on_image(labels)
+}
+
+fn has_our_keys(labels: &ContainerLabels) -> bool {
     let is_set = |(key, places): &(&str, &[Place])| {
         places.contains(&Place::ContainerLabel) && labels.has(key)
     };
-    KEYS.iter().any(is_set)
-        || Workload::depends_on_image(labels)
-        || !unknown(Place::ContainerLabel, labels.keys()).is_empty()
+    KEYS.iter().any(is_set) || !unknown(Place::ContainerLabel, labels.keys()).is_empty()
 }
 
 impl Workloads {
@@ -125,46 +144,102 @@ impl Workloads {
     /// Looks up the container of an endpoint, during Docker's `Join` call. `sandbox` is the path of
     /// its network namespace.
     ///
-    /// Unless `needs_identity` is set, a container without our labels may be left unnamed. If
-    /// Docker does not respond, the policy is unknown, unless no container on this host has one.
+    /// Unless `needs_identity` is set, a container without our labels may be left unnamed. If its
+    /// image cannot be inspected, its inbound policy is unknown, and it starts closed.
     ///
     /// # Errors
-    /// Fails if the container cannot be found at all, and some container has outbound policy or a
-    /// mistyped label.
+    /// Fails if the container is unknown, or a label that cannot be applied later.
     pub async fn of_endpoint(
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
-        sandbox: Option<&Path>,
+        sandbox: &Path,
         needs_identity: bool,
     ) -> Result<Joining, Unidentified> {
-        if let Some(sandbox) = sandbox {
-            // There is no subscriber while the daemon starts.
-            let _ = self.joins.send(sandbox.to_owned());
+        // There is no subscriber while the daemon starts.
+        let _ = self.joins.send(sandbox.to_owned());
+
+        let (mut joining, image) = self.find(network, endpoint, sandbox).await?;
+        (joining.task, joining.service) =
+            (self.of_task(&joining.name, &joining.labels).await).map_err(Unidentified::Service)?;
+
+        let labels = &joining.labels;
+        let has_policy = joining.service != Assigned::default()
+            || labels.has(OVERSIZED)
+            || POLICY_LABELS.iter().any(|key| labels.has(key));
+        if !needs_identity && !has_policy && !has_our_keys(labels) {
+            return Ok(joining);
         }
 
-        let is_connected = self.is_connected();
-        if is_connected && !needs_identity && self.is_host_unlabelled().await {
-            return Ok(Joining {
-                id: None,
-                workload: Workload::default(),
-                request: Ok(Request::default()),
-                labels: ContainerLabels::default(),
-            });
+        // A policy can be applied once Docker responds, but neither a default route nor a refusal can.
+        let is_urgent = has_gateway_label(labels)
+            || check_container(labels).is_err()
+            || (has_policy && joining.networks.len() > 1);
+        match self.ask(self.resolve(labels, &image)).await {
+            Ok(labels) => {
+                let workload = Workload::new(&joining.name, &labels);
+                joining.workload = workload.with_service(&joining.service.policy);
+                joining.labels = labels;
+            }
+            Err(reason) if is_urgent => return Err(Unidentified::Image(reason)),
+            Err(reason) if has_policy => {
+                tracing::info!(
+                    reason,
+                    "the container stays closed until its image is known"
+                );
+                joining.workload = Workload::UNKNOWN;
+            }
+            Err(_) => {}
         }
+        Ok(joining)
+    }
 
-        let limit = if is_connected {
+    /// Finds a joining container and its image in Docker's files, or else through its API.
+    async fn find(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+        sandbox: &Path,
+    ) -> Result<(Joining, ContainerImage), Unidentified> {
+        let files = match self.files.read_sandbox(sandbox).await {
+            Ok(stored) => {
+                let image = stored.image.clone();
+                return Ok((Joining::of_files(stored), image));
+            }
+            Err(error) => error,
+        };
+
+        let api = match self.ask(self.look_up(network, endpoint)).await {
+            Ok(Some(listed)) => {
+                let image = listed.source_image();
+                return Ok((Joining::of_api(listed, files), image));
+            }
+            Ok(None) => "Docker does not list it".to_owned(),
+            Err(reason) => reason,
+        };
+
+        let handle = self.files.clone();
+        if blocking(move || handle.lacks_docker()).await {
+            let nobody = Joining::of_api(engine::Container::default(), files);
+            return Ok((nobody, ContainerImage::default()));
+        }
+        Err(Unidentified::Container { api, files })
+    }
+
+    /// Awaits a request to Docker for as long as a `Join` call can.
+    async fn ask<T>(
+        &self,
+        request: impl Future<Output = Result<T, EngineError>>,
+    ) -> Result<T, String> {
+        let limit = if self.is_connected() {
             LOOKUP_TIMEOUT
         } else {
             RESTART_LOOKUP_TIMEOUT
         };
-        let reason = match timeout(limit, self.look_up(network, endpoint)).await {
-            Ok(Ok(Some(joining))) => return Ok(joining),
-            Ok(Ok(None)) => "Docker does not list it".to_owned(),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("Docker did not respond within {limit:?}"),
-        };
-        self.without_api(sandbox, &reason).await
+        match timeout(limit, request).await {
+            Ok(response) => response.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("Docker did not respond within {limit:?}")),
+        }
     }
 
     /// Returns Docker's files about the containers.
@@ -177,62 +252,26 @@ impl Workloads {
         &self.services
     }
 
-    /// Returns what the container in `sandbox` gets from its service, if it is a task.
-    ///
-    /// # Errors
-    /// Fails if the service has a key of ours that belongs on its containers, or if its labels are
-    /// unknown.
-    pub async fn of_service_in(&self, sandbox: &Path) -> Result<Assigned, ServiceLabelError> {
-        let (this, sandbox) = (self.clone(), sandbox.to_owned());
-        blocking(move || {
-            let root = this.files.root();
-            let tasks = task_store::read(&root.join(TASK_DATABASE));
-
-            // Finding the container costs more than ruling out that it matters.
-            let may_matter = match &tasks {
-                Ok(tasks) if !tasks.is_empty() => tasks.values().any(|one| this.has_labels(one)),
-                _ => matches!(this.files.scan(&root), Ok(Some(all)) if all.task),
-            };
-            if !may_matter {
-                return Ok(Assigned::default());
-            }
-
-            let container = StoredContainer::of_sandbox(&root, &sandbox)?;
-            this.assigned(&container.name, &container.labels, tasks)
-        })
-        .await
-    }
-
-    /// Returns whether a task's service has a key of ours, or has had one.
-    fn has_labels(&self, task: &Task) -> bool {
-        self.services.concerns(task)
-            || !unknown(Place::ServiceLabel, task.service_labels.keys()).is_empty()
-    }
-
-    fn assigned(
+    /// Returns a container's task and what it gets from its service, if it is a task.
+    async fn of_task(
         &self,
         name: &str,
         labels: &ContainerLabels,
-        tasks: io::Result<Tasks>,
-    ) -> Result<Assigned, ServiceLabelError> {
+    ) -> io::Result<(Option<Task>, Assigned)> {
         let Some(id) = labels.any(SWARM_TASK).filter(|_| labels.is_task(name)) else {
-            return Ok(Assigned::default());
+            return Ok((None, Assigned::default()));
         };
 
-        let task = tasks.as_ref().ok().and_then(|tasks| tasks.get(id));
-        if let Some(task) = task
-            && let Err(key) = service_labels::check_keys(&task.service_labels, |k| labels.any(k))
-        {
-            let service = task.service.clone();
-            return Err(ServiceLabelError::Misplaced { service, key });
-        }
+        let files = self.files.clone();
+        let tasks = blocking(move || task_store::read(&files.root().join(TASK_DATABASE))).await;
+        let missing = || io::Error::other(format!("{TASK_DATABASE} has no task {id}"));
+        let task = tasks.and_then(|mut tasks| tasks.remove(id).ok_or_else(missing));
 
         let service = labels.any(SWARM_SERVICE_ID).unwrap_or_default();
-        if let Some(assigned) = self.services.assigned(service, task) {
-            return Ok(assigned);
+        match self.services.assigned(service, task.as_ref().ok()) {
+            Some(assigned) => Ok((task.ok(), assigned)),
+            None => Err(task.err().unwrap_or_else(missing)),
         }
-        let missing = || io::Error::other(format!("{TASK_DATABASE} has no task {id}"));
-        Err(tasks.err().unwrap_or_else(missing).into())
     }
 
     /// Returns the workload of a container, given its name, its labels and its image.
@@ -247,14 +286,8 @@ impl Workloads {
     ) -> Result<Workload, EngineError> {
         let labels = self.resolve(labels, image).await?;
         let workload = Workload::new(name, &labels);
-        if !labels.is_task(name) {
-            return Ok(workload);
-        }
-
-        let files = self.files.clone();
-        let tasks = blocking(move || task_store::read(&files.root().join(TASK_DATABASE))).await;
-        Ok(match self.assigned(name, &labels, tasks) {
-            Ok(assigned) => workload.with_service(&assigned.policy),
+        Ok(match self.of_task(name, &labels).await {
+            Ok((_, assigned)) => workload.with_service(&assigned.policy),
             Err(_) => Workload::UNKNOWN,
         })
     }
@@ -337,60 +370,6 @@ impl Workloads {
         Ok(members)
     }
 
-    /// Reads a joining container from Docker's files, given its ID or else its `sandbox`. Without
-    /// DNS servers of its own, it has those that dockerd is configured with.
-    ///
-    /// # Errors
-    /// Fails if the files are missing or malformed.
-    pub async fn stored(&self, id: Option<String>, sandbox: &Path) -> io::Result<StoredContainer> {
-        let files = self.files.clone();
-        let sandbox = sandbox.to_owned();
-        blocking(move || {
-            let root = files.root_without_api().unwrap_or_default();
-            let root = root.resolve(&files.paths);
-            let mut container = match id {
-                Some(id) => StoredContainer::read(&root, &id)?,
-                None => StoredContainer::of_sandbox(&root, &sandbox)?,
-            };
-            if container.name_servers.is_empty() {
-                container.name_servers = dockerd::name_servers(&files.paths)?;
-            }
-            Ok(container)
-        })
-        .await
-    }
-
-    /// Returns the names that Docker adds to a container's `/etc/hosts`, if they lead out of it. The
-    /// file itself cannot be trusted, because the container can write it.
-    ///
-    /// # Errors
-    /// Fails if an entry needs the configuration of dockerd, and that cannot be read.
-    pub async fn extra_hosts(&self, container: &StoredContainer) -> io::Result<Vec<ExtraHost>> {
-        let mut hosts = Vec::new();
-        for (name, address) in container
-            .extra_hosts
-            .iter()
-            .filter_map(|entry| entry.split_once(':'))
-        {
-            let addresses = if address == HOST_GATEWAY {
-                let paths = self.files.paths.clone();
-                blocking(move || dockerd::host_gateway(&paths)).await?
-            } else {
-                Vec::from_iter(address.parse().ok())
-            };
-
-            // Docker copies the name into the file, where spaces separate several names.
-            for name in name.split_whitespace() {
-                for &address in &addresses {
-                    hosts.extend(name.parse().ok().map(|name| (name, address)));
-                }
-            }
-        }
-
-        hosts.retain(|(_, address)| !address.is_loopback() && !address.is_unspecified());
-        Ok(hosts)
-    }
-
     /// Returns the tasks with a fixed address that have never run, newest first.
     ///
     /// # Errors
@@ -405,24 +384,11 @@ impl Workloads {
         self.images.maintain().await;
     }
 
-    /// Returns whether it is certain that no container on this host has one of our labels.
-    async fn is_host_unlabelled(&self) -> bool {
-        // The stored data root may belong to an earlier Engine, and still exist.
-        let Some(data_root) = self.files.reported_root() else {
-            return false;
-        };
-
-        // A data root without any container is the wrong one.
-        let files = self.files.clone();
-        let scan = move || files.scan(&data_root.resolve(&files.paths));
-        matches!(blocking(scan).await, Ok(Some(all)) if !all.has_ours())
-    }
-
     async fn look_up(
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
-    ) -> Result<Option<Joining>, EngineError> {
+    ) -> Result<Option<engine::Container>, EngineError> {
         let network = self.engine.network(network.as_str()).await?;
         let mut endpoints = network.containers.values();
         let Some(joining) = endpoints.find(|other| other.endpoint_id == endpoint.as_str()) else {
@@ -433,108 +399,39 @@ impl Workloads {
         let name = joining.name.as_str();
         let pattern = format!("^/?{name}$");
         let candidates = self.engine.find_containers("name", &pattern).await?;
-        let Some(container) = candidates.iter().find(|other| other.name() == name) else {
-            return Ok(None);
-        };
+        Ok(candidates.into_iter().find(|other| other.name() == name))
+    }
+}
 
-        let image = container.source_image();
-        let labels = self.resolve(&container.labels, &image).await?;
-        Ok(Some(Joining {
-            id: Some(container.id.clone()),
-            workload: Workload::new(name, &labels),
-            request: Request::new(name, &labels),
-            labels,
-        }))
+impl Joining {
+    fn of_files(stored: StoredContainer) -> Self {
+        Self {
+            id: stored.image.container.clone(),
+            name: stored.name.clone(),
+            labels: stored.labels.clone(),
+            networks: stored.networks.clone(),
+            is_running: stored.state.is_running(),
+            stored: Ok(stored),
+            task: None,
+            service: Assigned::default(),
+            workload: Workload::default(),
+        }
     }
 
-    /// Makes do with Docker's files, because its API has failed for this `reason`.
-    ///
-    /// The port starts closed only if the files cannot rule out a policy, so that hosts without any
-    /// are not affected while dockerd restarts their containers.
-    async fn without_api(
-        &self,
-        sandbox: Option<&Path>,
-        reason: &str,
-    ) -> Result<Joining, Unidentified> {
-        let files = self.files.clone();
-        let sandbox = sandbox.map(PathBuf::from);
-        let read_files = move || {
-            let reported = files.root_without_api();
-            let root = reported.clone().unwrap_or_default().resolve(&files.paths);
-            let mentions = match files.scan(&root) {
-                // There is no Docker on this host, and another program is calling the driver.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => None,
-                // A container with outbound policy starts only if its files can be read, so none
-                // has ever started from this data root.
-                Err(_) => Some(Mentions {
-                    policy: true,
-                    gateway: true,
-                    egress: false,
-                    mistake: false,
-                    task: false,
-                }),
-                Ok(mentions) => mentions,
-            };
-
-            let mentions = mentions.unwrap_or_default();
-            if !mentions.gateway && !mentions.mistake {
-                return (mentions, None);
-            }
-
-            let container = sandbox.map(|sandbox| StoredContainer::of_sandbox(&root, &sandbox));
-            (mentions, container)
-        };
-        let (mentions, container) = blocking(read_files).await;
-
-        // A policy can be applied once Docker responds, but neither a default route nor a refusal can.
-        let mut request = Ok(Request::default());
-        let mut labels = ContainerLabels::default();
-        match container {
-            Some(Ok(container)) if container.labels.has(OVERSIZED) => {
-                return Ok(Joining {
-                    id: None,
-                    workload: Workload::new(&container.name, &container.labels),
-                    request,
-                    labels,
-                });
-            }
-            Some(Ok(container))
-                if has_gateway_label(&container.labels)
-                    || check_container(&container.labels).is_err() =>
-            {
-                let lookup = self.resolve(&container.labels, &container.image);
-                labels = match timeout(RESTART_LOOKUP_TIMEOUT, lookup).await {
-                    Ok(Ok(resolved)) => resolved,
-                    _ => container.labels.clone(),
-                };
-                request = Request::new(&container.name, &labels);
-            }
-            Some(Err(files)) if mentions.egress || mentions.mistake => {
-                let api = reason.to_owned();
-                return Err(Unidentified { api, files });
-            }
-            Some(Err(error)) => tracing::warn!(
-                %error,
-                "failed to find the container in Docker's files; if it needs a gateway, restart it"
-            ),
-            Some(Ok(_)) | None => {}
+    fn of_api(listed: engine::Container, files: io::Error) -> Self {
+        let name = listed.name().to_owned();
+        let networks = listed.network_settings.networks.into_iter();
+        Self {
+            id: listed.id,
+            name,
+            labels: listed.labels,
+            networks: networks.map(|(name, one)| (name, one.network_id)).collect(),
+            is_running: matches!(listed.state.as_str(), "running" | "paused"),
+            stored: Err(files),
+            task: None,
+            service: Assigned::default(),
+            workload: Workload::default(),
         }
-
-        let mut workload = Workload::default();
-        if mentions.policy {
-            tracing::info!(
-                reason,
-                "failed to identify the container; it stays closed until Docker reports it"
-            );
-            workload = Workload::UNKNOWN;
-        }
-        workload.has_egress = labels.has(EGRESS);
-        Ok(Joining {
-            id: None,
-            workload,
-            request,
-            labels,
-        })
     }
 }
 
@@ -553,8 +450,6 @@ mod tests {
 
     use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE};
     use weave_common::paths::Paths;
-    use weave_docker::data_root::DataRoot;
-    use weave_docker::mirror::Swarm;
     use weave_docker::testing::{FakeEngine, classic_image};
     use weave_policy::{ALLOW, Labels};
 
@@ -565,7 +460,7 @@ mod tests {
             .of_endpoint(
                 &"n1".parse().unwrap(),
                 &"e1".parse().unwrap(),
-                Some(Path::new("/run/docker/netns/s1")),
+                Path::new("/run/docker/netns/s1"),
                 false,
             )
             .await
@@ -604,112 +499,55 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn docker_is_asked_only_if_some_container_may_have_a_label() {
-        let network = r#"{"Containers":{"ep-e1":{"Name":"db","EndpointID":"e1"}}}"#;
-        let containers = r#"[{"Id":"c1","Names":["/db"]}]"#;
-        let responses = [("/networks/n1", network), ("/containers/json", containers)];
-        let fake = FakeEngine::start(Some("1.41"), responses);
-        let dir = tempfile::tempdir().unwrap();
-        let mut workloads = Workloads::of_empty_host(fake.engine(), dir.path());
-        let is_asked = async |workloads: &Workloads| look_up(workloads).await.identity.is_some();
-
-        write(dir.path(), "containers/c1/config.v2.json", "{}");
-        assert!(is_asked(&workloads).await, "the data root is not confirmed");
-
-        let reported = Swarm {
-            data_root: DataRoot::default().data_root,
-            ..Swarm::default()
-        };
-        workloads.files.reported = watch::channel(Some(reported)).1;
-        assert!(!is_asked(&workloads).await);
-
-        write(dir.path(), "containers/c2/config.v2.json", ALLOW);
-        assert!(is_asked(&workloads).await);
-
-        for id in ["c1", "c2"] {
-            fs::remove_dir_all(dir.path().join("var/lib/docker/containers").join(id)).unwrap();
-        }
-        assert!(is_asked(&workloads).await, "the data root is empty");
+    /// Stores a container with one label, in the sandbox of [`join`].
+    fn store(dir: &Path, key: &str) {
+        let config =
+            serde_json::json!({"Name": "/db", "Image": "i1", "Config": {"Labels": {key: "none"}}});
+        write(dir, "containers/db/config.v2.json", config.to_string());
+        write(dir, "containers/db/hostconfig.json", "{}");
+        let database = b"\0\xff{\"ID\":\"s0ff\",\"Cid\":\"web\"}{\"ID\":\"s1ff\",\"Cid\":\"db\"}";
+        write(dir, "network/files/local-kv.db", database);
     }
 
     #[tokio::test]
-    async fn without_the_api_published_ports_are_found_on_disk() {
-        let image = [("/images/i1/json", classic_image(&[]))];
-        let fake = FakeEngine::start(Some("1.41"), image);
+    async fn docker_is_not_asked_about_a_container_without_our_labels() {
+        let fake = FakeEngine::start(Some("1.41"), [("/images/i1/json", classic_image(&[]))]);
         let dir = tempfile::tempdir().unwrap();
         let workloads = Workloads::of_empty_host(fake.engine(), dir.path());
 
-        for (name, port) in [("other", 81), ("web", 80)] {
-            let config = serde_json::json!({
-                "Name": format!("/{name}"),
-                "Image": "i1",
-                "Config": {"Labels": {"works.weave.publish": port.to_string()}},
-            });
-            let path = format!("containers/{name}/config.v2.json");
-            write(dir.path(), &path, config.to_string());
-            write(
-                dir.path(),
-                &format!("containers/{name}/hostconfig.json"),
-                "{}",
-            );
-        }
-        let database = br#"{"ID":"s0ff","Cid":"other"}{"ID":"s1ff","Cid":"web"}"#;
-        write(
-            dir.path(),
-            "network/files/local-kv.db",
-            [&b"\0\xff"[..], database].concat(),
-        );
+        store(dir.path(), "owner");
+        assert_eq!(join(&workloads).await.unwrap().name, "db");
+        assert!(fake.requests().is_empty());
 
-        let joining = join(&workloads).await.unwrap();
-        assert_eq!(joining.workload, Workload::default());
+        store(dir.path(), ALLOW);
         assert_eq!(
-            joining.request.unwrap().ports,
-            [("80".parse().unwrap(), 80)]
+            join(&workloads).await.unwrap().labels.own(ALLOW),
+            Some("none")
         );
     }
 
     #[tokio::test]
-    async fn without_the_api_outbound_policy_is_never_dropped() {
+    async fn a_container_whose_image_is_unknown_starts_closed_or_waits() {
         let dir = tempfile::tempdir().unwrap();
         let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
-        let config =
-            r#"{"Name":"/app","Image":"i1","Config":{"Labels":{"works.weave.egress":"*"}}}"#;
-        write(dir.path(), "containers/app/config.v2.json", config);
-        write(dir.path(), "containers/app/hostconfig.json", "{}");
-        assert!(join(&workloads).await.is_err(), "the sandbox has no owner");
 
-        write(
-            dir.path(),
-            "network/files/local-kv.db",
-            r#"{"ID":"s1ff","Cid":"app"}"#,
-        );
-        let joining = join(&workloads).await.unwrap();
-        let restriction = joining.request.unwrap().egress.unwrap();
-        assert!(joining.workload.has_egress);
-        assert_eq!(restriction.allowlist.to_string(), "none");
-
-        write(dir.path(), "containers/damaged/config.v2.json", b"\xff");
-        let joining = join(&workloads).await.unwrap();
-        assert!(joining.workload.has_egress && joining.request.unwrap().egress.is_some());
-
-        write(dir.path(), "network/files/local-kv.db", "");
-        assert!(join(&workloads).await.is_err(), "both lookups have failed");
+        store(dir.path(), ALLOW);
+        assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
+        for key in ["works.weave.egress", "works.weave.publish", "Weave.Allow"] {
+            store(dir.path(), key);
+            assert!(join(&workloads).await.is_err(), "{key}");
+        }
     }
 
     #[tokio::test]
-    async fn without_the_api_a_mistyped_label_is_found_on_disk() {
+    async fn a_container_that_neither_source_describes_waits() {
         let dir = tempfile::tempdir().unwrap();
         let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
-        let config = r#"{"Name":"/db","Image":"i1","Config":{"Labels":{"Weave.Allow":"none"}}}"#;
-        write(dir.path(), "containers/db/config.v2.json", config);
-        write(dir.path(), "containers/db/hostconfig.json", "{}");
-        assert!(join(&workloads).await.is_err(), "the sandbox has no owner");
-
-        let database = r#"{"ID":"s1ff","Cid":"db"}"#;
-        write(dir.path(), "network/files/local-kv.db", database);
-        let joining = join(&workloads).await.unwrap();
-        assert!(check_container(&joining.labels).is_err());
+        for file in ["containers/db/config.v2.json", "network/files/local-kv.db"] {
+            store(dir.path(), "owner");
+            write(dir.path(), file, b"\xff");
+            assert!(join(&workloads).await.is_err(), "{file}");
+        }
     }
 
     #[tokio::test]
@@ -734,37 +572,6 @@ mod tests {
             workload,
             Workload::new("db", &ContainerLabels::merged(&[(ALLOW, "api")], &[]))
         );
-    }
-
-    #[tokio::test]
-    async fn without_docker_a_container_is_closed_if_any_has_a_label() {
-        let dir = tempfile::tempdir().unwrap();
-        let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
-        let create = |id: &str, config: &str| {
-            let directory = dir.path().join("var/lib/docker/containers").join(id);
-            fs::create_dir(&directory).unwrap();
-            fs::write(directory.join("config.v2.json"), config).unwrap();
-        };
-        create("c1", r#"{"Config":{"Labels":{}}}"#);
-        assert_eq!(look_up(&workloads).await, Workload::default());
-        create(
-            "c2",
-            r#"{"Config":{"Labels":{"works.weave.allow":"none"}}}"#,
-        );
-        assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
-        fs::remove_dir_all(dir.path().join("var")).unwrap();
-        assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
-    }
-
-    #[tokio::test]
-    async fn without_docker_a_container_that_has_no_configuration_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
-        write(dir.path(), "containers/c1/hostconfig.json", "{}");
-        assert_eq!(look_up(&workloads).await, Workload::default());
-
-        write(dir.path(), "containers/c1/hostname", "c1");
-        assert!(join(&workloads).await.is_err());
     }
 
     #[tokio::test]

@@ -27,6 +27,7 @@ use super::error::CallError;
 use super::failed_starts::FailedStarts;
 use super::handover::{FailedWaits, STOP_TIMEOUT, SwarmTasks};
 use super::name_owners::NameOwners;
+use super::repeated_starts::RepeatedStarts;
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
 use crate::fixed_owners::FixedOwners;
@@ -79,6 +80,8 @@ pub struct Drivers {
     pub failed_waits: Arc<FailedWaits>,
     /// Restores the networks that Docker drops after a failed start.
     pub failed_starts: FailedStarts,
+    /// Repeats the starts that were refused for lack of facts.
+    pub repeated_starts: RepeatedStarts,
     /// The host's paths, which lead to Docker's configuration and the containers' network namespaces.
     pub paths: Paths,
 }

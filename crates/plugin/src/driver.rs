@@ -5,7 +5,7 @@
 //! calls after it restarts, but does not replay them after the plugin restarts.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -14,21 +14,20 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
+use weave_common::task::blocking;
 use weave_common::types::{EndpointId, Mac, NetworkId};
-use weave_docker::engine::parse_version;
+use weave_docker::engine::{dockerd, parse_version};
 use weave_labels::endpoint_config::MAC_OPTION;
 use weave_labels::keys::{self, MULTICAST_OPTION, Place};
-use weave_labels::service_labels::Assigned;
 use weave_labels::workloads::Joining;
 use weave_network::{Attachment, EndpointSpec, NetworkError};
 
 use super::calls::Drivers;
-use super::egress::{Candidate, EgressCheck};
 use super::error::{CallError, in_field, invalid};
 use super::gwbridge::Binding;
 use super::network_spec::{self, string_options};
-use super::open_networks;
 use super::sharing::SharingResolver;
+use super::verdict::Refusal;
 use super::wire;
 
 /// Default prefix of interface names in containers.
@@ -203,10 +202,8 @@ impl Drivers {
         deadline: Instant,
     ) -> Result<Value, CallError> {
         let (network, endpoint) = ids(&request)?;
-        let sandbox = match request.sandbox_key.as_str() {
-            "" => None,
-            key => Some(PathBuf::from(key)),
-        };
+        let path = Path::new(&request.sandbox_key);
+        let sandbox = (!request.sandbox_key.is_empty()).then(|| path.to_owned());
 
         self.verify_fixed_ip(&network, &endpoint).await?;
 
@@ -215,23 +212,26 @@ impl Drivers {
             self.networks
                 .join(network.clone(), endpoint.clone(), sandbox.clone())
         };
-        let identify = self.identify(&network, &endpoint, sandbox.as_deref());
+        let needs_identity = self.policy.needs_identity(&network);
+        let identify = self
+            .workloads
+            .of_endpoint(&network, &endpoint, path, needs_identity);
         let (joined, joining) = tokio::join!(self.with_definition(join), identify);
         let attachment = joined?;
 
         // The port stays down until Docker has received the response, so no packet can get ahead of
         // network policy.
-        let has_egress = joining
-            .as_ref()
-            .is_ok_and(|(one, _)| one.workload.has_egress);
         let admission = async {
-            let (joining, service) = joining?;
-            self.admit(&request, joining, &service, attachment.mtu)
-                .await
+            let joining = joining.map_err(Refusal::unknown)?;
+            let gateways = self.admit(&request, &joining, attachment.mtu).await?;
+            Ok((joining, gateways))
         };
-        let gateways = match admission.await {
-            Ok(gateways) => gateways,
+        let (joining, gateways) = match admission.await {
+            Ok(admitted) => admitted,
             Err(error) => {
+                if matches!(&error, CallError::Refused(refusal) if refusal.lacks_facts()) {
+                    self.repeated_starts.request();
+                }
                 self.networks.leave(endpoint).await;
                 return Err(error);
             }
@@ -240,14 +240,14 @@ impl Drivers {
         // Each wait is short, but after a slow admission they would make the call time out.
         let has_gateway = !gateways.is_empty();
         let ready = async {
-            if let Some(sandbox) = &sandbox {
-                self.offer_large_frames(&endpoint, sandbox, has_gateway)
+            if let Ok(stored) = &joining.stored {
+                self.offer_large_frames(&endpoint, stored, has_gateway)
                     .await;
             }
             if has_gateway {
                 self.gateways.wait_for_uplink().await;
             }
-            self.wait_for_names(&endpoint, has_egress && has_gateway)
+            self.wait_for_names(&endpoint, joining.workload.has_egress && has_gateway)
                 .await;
         };
         if timeout_at(deadline, ready).await.is_err() {
@@ -258,87 +258,58 @@ impl Drivers {
         Ok(join_response(&attachment, &gateways))
     }
 
-    /// Looks up a joining container, and what it gets from its service.
-    async fn identify(
-        &self,
-        network: &NetworkId,
-        endpoint: &EndpointId,
-        sandbox: Option<&Path>,
-    ) -> Result<(Joining, Assigned), CallError> {
-        let service = match sandbox {
-            Some(sandbox) => self.workloads.of_service_in(sandbox).await?,
-            None => Assigned::default(),
-        };
-
-        let needs_identity = service != Assigned::default() || self.policy.needs_identity(network);
-        let lookup = self
-            .workloads
-            .of_endpoint(network, endpoint, sandbox, needs_identity);
-        Ok((lookup.await?, service))
-    }
-
     /// Applies a joining container's labels. Returns the addresses of its gateway, if it gets one.
     async fn admit(
         &self,
         request: &wire::EndpointRequest,
-        joining: Joining,
-        service: &Assigned,
+        joining: &Joining,
         mtu: u16,
     ) -> Result<Vec<IpAddr>, CallError> {
         let (network, endpoint) = ids(request)?;
         let sandbox = Path::new(&request.sandbox_key);
         let port_map = request.options.get(PORT_MAP_OPTION).unwrap_or(&Value::Null);
         let bindings = Option::<Vec<Binding>>::deserialize(port_map)?.unwrap_or_default();
-        let has_ports = !bindings.is_empty();
+        let ports = bindings.iter().map(Binding::mapping).collect();
 
-        keys::check_container(&joining.labels)?;
-        self.admit_names(joining.id.as_deref(), &endpoint).await?;
+        let paths = self.paths.clone();
+        let defaults = blocking(move || dockerd::defaults(&paths)).await;
+        let defaults = defaults.map_err(|error| error.to_string());
+        let mut wanted = self.judge(joining, &network, &ports, &defaults).await?;
+        self.admit_names(joining, &endpoint).await?;
 
-        // The API is down while dockerd restarts the containers that it has started before.
-        if let Some(id) = &joining.id
-            && open_networks::expects_protection(&joining.labels, service)
+        if let Some(restriction) = &mut wanted.egress
+            && let Some(spec) = self.networks.spec(&network)
         {
-            let files = self.workloads.files();
-            open_networks::check(&self.engine, &self.networks, files, id).await?;
+            restriction.subnets = spec.subnets().collect();
         }
-
-        let mut wanted = joining.request?;
-        if let Some(restriction) = &mut wanted.egress {
-            let is_restored = |id: &String| self.failed_starts.is_restoring(id);
-            let candidate = Candidate {
-                is_restored: joining.id.as_ref().is_some_and(is_restored),
-                id: joining.id,
-                labels: &joining.labels,
-                sandbox,
-                network: &network,
-                has_ports,
-            };
-            self.egress_check().prepare(candidate, restriction).await?;
-        }
-        let workload = joining.workload.with_service(&service.policy);
+        let workload = joining.workload.clone();
         self.policy.admit(&endpoint, workload).await?;
 
         // Docker publishes ports only through `docker_gwbridge`, which a gateway would replace.
         let mut gateways = Vec::new();
-        if !has_ports && !self.must_keep_route(sandbox).await {
+        if ports.is_empty() && !self.must_keep_route(sandbox).await {
             gateways = self
                 .gateways
                 .admit(&network, &endpoint, mtu, &wanted)
                 .await?;
         }
         if gateways.is_empty() {
-            let prepared = self.prepare_gwbridge(&network, sandbox, &bindings).await;
-            prepared.map_err(|error| CallError::OpenPorts(error.to_string()))?;
+            let defaults = defaults.unwrap_or_default().bridge;
+            self.prepare_gwbridge(&network, sandbox, &defaults).await;
         }
         Ok(gateways)
     }
 
     /// Refuses a new container that expects clients, if another host has its names.
-    async fn admit_names(&self, id: Option<&str>, endpoint: &EndpointId) -> Result<(), CallError> {
+    async fn admit_names(&self, joining: &Joining, endpoint: &EndpointId) -> Result<(), CallError> {
+        // Without its files, the container stands by if its names are taken.
         let joined = self.networks.joined().borrow().get(endpoint).cloned();
-        if let (Some(owners), Some(joined)) = (&self.name_owners, joined) {
+        if let (Some(owners), Some(joined)) = (&self.name_owners, joined)
+            && let Ok(stored) = &joining.stored
+            && !stored.state.has_started()
+        {
             owners
-                .admit(&self.engine, &self.workloads, id, &joined)
+                .admit(&self.engine, &self.workloads, stored, &joined)
                 .await?;
         }
         Ok(())
@@ -417,15 +388,6 @@ impl Drivers {
 
         self.sharing().restore(&definition).await?;
         Ok(call().await?)
-    }
-
-    fn egress_check(&self) -> EgressCheck<'_> {
-        EgressCheck {
-            engine: &self.engine,
-            networks: &self.networks,
-            workloads: &self.workloads,
-            has_dns: self.interceptor.is_some(),
-        }
     }
 
     fn sharing(&self) -> SharingResolver<'_> {

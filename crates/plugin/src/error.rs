@@ -11,17 +11,14 @@ use weave_gateway::{LabelError, NoGateway};
 use weave_ipam::IpamError;
 use weave_labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
 use weave_labels::keys::UnknownKey;
-use weave_labels::service_labels::ServiceLabelError;
-use weave_labels::workloads::Unidentified;
 use weave_linux::interfaces::InterfaceAddress;
 use weave_network::{AddressUser, NetworkError};
 use weave_policy::AdmitError;
 
 use super::bridge_options::BridgeOption;
-use super::egress::Unenforceable;
 use super::handover::Rival;
 use super::name_owners::OwnerError;
-use super::open_networks::OpenNetworkError;
+use super::verdict::Refusal;
 
 /// An error from handling a plugin call.
 #[derive(Debug, Error)]
@@ -67,18 +64,12 @@ pub enum CallError {
     /// A label or an option is mistyped or misplaced.
     #[error(transparent)]
     UnknownKey(#[from] UnknownKey),
-    /// A label is on the task's service instead of its container.
-    #[error(transparent)]
-    ServiceLabel(#[from] ServiceLabelError),
     /// One of the container's names leads to data on another host.
     #[error(transparent)]
     NameOwner(#[from] OwnerError),
     /// An option works only on Docker's bridge.
     #[error(transparent)]
     BridgeOption(#[from] BridgeOption),
-    /// The container's ports would be more open than on Docker's bridge. Holds the cause and the remedy.
-    #[error("{0}")]
-    OpenPorts(String),
     /// The network subsystem returned an error.
     #[error(transparent)]
     Network(#[from] NetworkError),
@@ -99,15 +90,9 @@ pub enum CallError {
     /// A label for the gateways is malformed.
     #[error(transparent)]
     GatewayLabel(#[from] LabelError),
-    /// The container's inbound policy would not hold.
+    /// The container must not start.
     #[error(transparent)]
-    OpenNetwork(#[from] OpenNetworkError),
-    /// The container's outbound policy would not hold.
-    #[error(transparent)]
-    Egress(#[from] Unenforceable),
-    /// The container may have outbound policy or a mistyped label.
-    #[error(transparent)]
-    Unidentified(#[from] Unidentified),
+    Refused(#[from] Refusal),
     /// The container's gateway does not work.
     #[error(transparent)]
     Gateway(#[from] NoGateway),

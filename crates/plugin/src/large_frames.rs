@@ -1,8 +1,6 @@
 //! Decides which containers use [large frames](weave_linux::large_frames), which make the tunnel
 //! faster.
 
-use std::path::Path;
-
 use tracing::debug;
 use weave_common::types::EndpointId;
 use weave_labels::container_files::StoredContainer;
@@ -15,19 +13,11 @@ impl Drivers {
     pub(super) async fn offer_large_frames(
         &self,
         endpoint: &EndpointId,
-        sandbox: &Path,
+        container: &StoredContainer,
         has_gateway: bool,
     ) {
-        if !large_frames::are_supported() {
+        if !large_frames::are_supported() || !uses_kernel_stack(container) {
             return;
-        }
-        match self.workloads.files().read_sandbox(sandbox).await {
-            Ok(container) if uses_kernel_stack(&container) => {}
-            Ok(_) => return,
-            Err(error) => {
-                debug!(%error, "failed to read the container's runtime; it gets small frames");
-                return;
-            }
         }
 
         // A gateway passes frames on to a network card, which would need them split.

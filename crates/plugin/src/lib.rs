@@ -4,11 +4,11 @@
 //! `ipam_driver` translate them into calls to the network and IPAM subsystems. [`scope`] selects
 //! local or global (swarm) scope.
 
+mod admission;
 pub mod bridge_options;
 pub mod calls;
 pub mod default_network;
 pub mod driver;
-mod egress;
 mod error;
 pub mod failed_starts;
 mod first_use;
@@ -21,8 +21,8 @@ mod large_frames;
 pub mod name_owners;
 pub mod network_spec;
 pub mod next_start;
-mod open_networks;
 pub mod plugin_socket;
+pub mod repeated_starts;
 mod reused_address;
 pub mod scope;
 pub mod shared_policy;
@@ -32,4 +32,5 @@ pub mod sockets;
 pub mod spans;
 #[cfg(test)]
 mod tests;
+pub mod verdict;
 mod wire;

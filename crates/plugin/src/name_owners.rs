@@ -2,11 +2,9 @@
 //!
 //! Any other copy starts, and stands by.
 
-use std::path::Path;
 use std::time::Duration;
 
 use thiserror::Error;
-use tracing::warn;
 use weave_catalog::{CATALOG, Prefixes};
 use weave_common::labels::ContainerLabels;
 use weave_common::labels::keys::REPLICAS;
@@ -15,7 +13,7 @@ use weave_common::types::{DnsName, NetworkId, ParseError, parse_bool};
 use weave_dns::{Dns, Duty, NameTaken, NewContainer, Owner, Profile};
 use weave_docker::engine::{Engine, EngineError};
 use weave_gateway::{PUBLISH, is_one_off};
-use weave_labels::container_files::{ContainerFiles, StoredContainer};
+use weave_labels::container_files::StoredContainer;
 use weave_labels::workloads::Workloads;
 use weave_mesh::Mesh;
 use weave_network::Joined;
@@ -54,18 +52,14 @@ pub enum OwnerError {
 }
 
 impl NameOwners {
-    /// Checks the names that a joining container has on one network. Its `id` is looked up if it is
-    /// unknown.
+    /// Checks the names that a container has on one network, at its first start.
     pub(super) async fn admit(
         &self,
         engine: &Engine,
         workloads: &Workloads,
-        id: Option<&str>,
+        stored: &StoredContainer,
         joined: &Joined,
     ) -> Result<(), OwnerError> {
-        let Some(stored) = new_container(workloads.files(), id, &joined.sandbox).await else {
-            return Ok(());
-        };
         if let Some(value) = stored.labels.any(REPLICAS) {
             parse_bool(value)?;
         }
@@ -75,7 +69,7 @@ impl NameOwners {
 
         // If Docker does not respond, the container starts, and stands by if it must.
         let engine = engine.clone().with_timeout(REQUEST_TIMEOUT);
-        let Ok(new) = self.describe(&engine, workloads, &stored, joined).await else {
+        let Ok(new) = self.describe(&engine, workloads, stored, joined).await else {
             return Ok(());
         };
         let admission = self.dns.admit(&new);
@@ -153,26 +147,6 @@ impl NameOwners {
             name: taken.name,
             owner,
             remedy,
-        }
-    }
-}
-
-/// Returns the joining container, unless it has started before. The API does not describe it yet.
-async fn new_container(
-    files: &ContainerFiles,
-    id: Option<&str>,
-    sandbox: &Path,
-) -> Option<StoredContainer> {
-    let stored = match id {
-        Some(id) => files.read(id).await,
-        None => files.read_sandbox(sandbox).await,
-    };
-    match stored {
-        Ok(stored) => Some(stored).filter(|stored| !stored.state.has_started()),
-        // It may have started before, and must then not be refused.
-        Err(error) => {
-            warn!(%error, "cannot tell whether the container is a copy");
-            None
         }
     }
 }

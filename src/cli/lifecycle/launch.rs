@@ -456,6 +456,7 @@ impl<'a> Launcher<'a> {
             store: &self.store,
             plugin: self.plugin.as_ref(),
             trusts_a_subnet: !plan.settings.trusted_subnets.is_empty(),
+            has_dns: plan.settings.resolves_names(),
         };
 
         // If the installed executable is unreadable, only its daemon can tell what it is.

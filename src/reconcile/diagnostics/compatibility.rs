@@ -102,6 +102,20 @@ fn check_minimum(name: &str, installed: &str, minimum: (u16, u16)) -> Option<War
     Some(Warning::new(Code::DOCKER_INCOMPATIBLE, message, remedy))
 }
 
+/// Reports an Engine that has moved or changed the files which the daemon reads.
+pub(super) fn docker_files(snapshot: &Snapshot) -> Vec<Warning> {
+    let Some(cause) = &snapshot.unreadable_files else {
+        return Vec::new();
+    };
+
+    let message = format!(
+        "cannot read the files in Docker's data root, so containers may start late or not at all: \
+         {cause}"
+    );
+    let remedy = "if Docker has been upgraded, upgrade Weave Net too; otherwise check that disk";
+    vec![Warning::new(Code::DOCKER_INCOMPATIBLE, message, remedy).outage()]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

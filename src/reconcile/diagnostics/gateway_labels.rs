@@ -4,10 +4,9 @@ use weave_common::labels::ContainerLabels;
 use weave_common::port_range::PortRange;
 use weave_common::swarm::TaskState;
 use weave_common::warnings::{Code, Warning};
-use weave_docker::engine::parse_version;
 use weave_docker::mirror::Container;
 use weave_docker::ports::as_label;
-use weave_gateway::{BackendStatus, GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
+use weave_gateway::{BackendStatus, GATEWAY, PUBLISH, PortStatus, Request};
 use weave_policy::{ALLOW, Allowlist, EGRESS, Protocol, Traffic};
 
 use super::snapshot::{Labelled, Snapshot};
@@ -18,28 +17,7 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let ineffective = snapshot.labelled.iter().filter_map(ineffective_label);
     ineffective
         .chain(snapshot.labelled.iter().filter_map(withheld_destinations))
-        .chain(old_engine(snapshot))
         .collect()
-}
-
-/// Containers are not refused while dockerd restarts them, which may follow a downgrade.
-fn old_engine(snapshot: &Snapshot) -> Option<Warning> {
-    let version = &snapshot.engine.as_ref()?.version;
-    let labelled = snapshot
-        .labelled
-        .iter()
-        .find(|one| one.allowlist.is_some())?;
-    if parse_version(version)? >= MIN_EGRESS_ENGINE {
-        return None;
-    }
-
-    let message = format!(
-        "the label {EGRESS} does not confine container {}: Docker Engine {version} may forward its \
-         DNS queries",
-        labelled.container.name
-    );
-    let remedy = format!("upgrade to Engine {} or later", MIN_EGRESS_ENGINE.0);
-    Some(Warning::new(Code::LABEL_INEFFECTIVE, message, remedy).about(&labelled.container.name))
 }
 
 /// Warns if `none` is enforced in place of a label whose origin is or was in doubt.
@@ -93,7 +71,8 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
         (Err(error), _) => {
             let message = error.to_string();
             let remedy = "correct the label";
-            return Some(Warning::new(Code::LABEL_INEFFECTIVE, message, remedy).about(name));
+            let warning = Warning::new(Code::LABEL_INEFFECTIVE, message, remedy);
+            return Some(warning.about(name).outage_if(key == EGRESS));
         }
         (Ok(own), Ok(all))
             if key != EGRESS && (own.ports != all.ports || own.is_routed < all.is_routed) =>
@@ -115,7 +94,7 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
     Some(
         Warning::new(Code::LABEL_INEFFECTIVE, message, remedy)
             .about(name)
-            .outage_if(is_unpublished),
+            .outage_if(is_unpublished || key == EGRESS),
     )
 }
 
@@ -248,21 +227,22 @@ fn is_open_nowhere(status: &PortStatus) -> bool {
     status.open_on.is_empty() && status.taken_by.is_none()
 }
 
-fn why_closed(status: &PortStatus, container: &Container) -> Option<(&'static str, &'static str)> {
+fn why_closed(status: &PortStatus, container: &Container) -> Option<(&'static str, String)> {
     if is_open_nowhere(status) {
         let remedy = "check that a host has a matching address, and that WEAVE_PUBLISH_ADDRESSES \
                       includes it";
-        return Some(("is open on no host", remedy));
+        return Some(("is open on no host", remedy.to_owned()));
     }
 
     match container.state {
         TaskState::Unhealthy => Some((
             "has no ready container, because its health check fails",
-            "see the check's output with `docker inspect`; only healthy containers get connections",
+            "see the check's output with `docker inspect`; only healthy containers get connections"
+                .to_owned(),
         )),
         TaskState::Paused => Some((
             "has no ready container, because it is paused",
-            "run `docker unpause`",
+            format!("run `docker unpause {}`", container.name),
         )),
         _ => None,
     }

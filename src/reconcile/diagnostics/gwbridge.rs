@@ -1,6 +1,6 @@
 //! Warns about what a container loses because `docker_gwbridge` carries its ports and outbound traffic.
 //!
-//! The driver refuses what it can know in time, in `weave_plugin`'s `gwbridge.rs`.
+//! The driver refuses what it can know in time, in `weave_plugin`'s `verdict/ports.rs`.
 
 use weave_common::labels::COMPOSE_PROJECT;
 use weave_common::types::parse_bool;
@@ -24,7 +24,8 @@ const INTERFACE_PREFIX: &str = "com.docker.network.container_iface_prefix";
 /// Finds the containers whose ports of `-p` do not work as on a bridge network.
 pub(super) fn ports(snapshot: &Snapshot) -> Vec<Warning> {
     let mut problems = Vec::new();
-    let default_address = snapshot.bridge_defaults.options.get(HOST_BINDING);
+    let defaults = snapshot.bridge_defaults();
+    let default_address = defaults.options.get(HOST_BINDING);
     let default_address = default_address.filter(|text| *text != "0.0.0.0");
     let bridge_has_ipv6 = gwbridge(snapshot).is_some_and(has_ipv6);
 
@@ -42,9 +43,8 @@ pub(super) fn ports(snapshot: &Snapshot) -> Vec<Warning> {
         // The driver is not asked when the ports move here, because a container leaves a bridge network.
         let is_local = joined.iter().all(|network| network.scope == "local");
         let is_wide_open = container.has_ipv6_wildcard && is_local;
-        let hides_clients = joined.iter().copied().any(has_ipv6)
-            && !bridge_has_ipv6
-            && !snapshot.bridge_defaults.lacks_proxy;
+        let hides_clients =
+            joined.iter().copied().any(has_ipv6) && !bridge_has_ipv6 && !defaults.lacks_proxy;
 
         let is_overridden = joined
             .iter()
@@ -67,7 +67,7 @@ pub(super) fn ports(snapshot: &Snapshot) -> Vec<Warning> {
             "refuse connections, because it listens only on its first interface".to_owned()
         } else if has_option && !container.labels.has(GATEWAY) {
             format!("need a second interface, so its network's option {GATEWAY} has no effect")
-        } else if snapshot.bridge_defaults.lacks_proxy && container.labels.has(COMPOSE_PROJECT) {
+        } else if defaults.lacks_proxy && container.labels.has(COMPOSE_PROJECT) {
             "are closed to other containers, because userland-proxy is off".to_owned()
         } else {
             continue;
@@ -88,7 +88,7 @@ pub(super) fn defaults(snapshot: &Snapshot) -> Vec<Warning> {
 
     let mut problems = Vec::new();
     for network in &networks {
-        for (key, value) in &snapshot.bridge_defaults.options {
+        for (key, value) in &snapshot.bridge_defaults().options {
             if let Some(remedy) = remedy_for_default(network, key, value) {
                 let name = &network.name;
                 let message = format!(

@@ -49,6 +49,7 @@ type Check = fn(&Snapshot) -> Vec<Warning>;
 #[rustfmt::skip]
 const CHECKS: &[(&str, Grace, Check)] = &[
     ("api version", AT_ONCE, compatibility::api_version),
+    ("docker files", Grace::Checks(5), compatibility::docker_files),
     ("", AT_ONCE, attachable::check),
     ("", AT_ONCE, gwbridge::defaults),
     ("", SECOND_ROUND, gateway_labels::closed_ports),

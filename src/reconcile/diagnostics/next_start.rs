@@ -2,21 +2,24 @@
 
 use weave_common::warnings::{Code, Warning};
 use weave_docker::task_store::Tasks;
-use weave_plugin::next_start::{Host, Refusal};
+use weave_plugin::next_start::Host;
+use weave_plugin::verdict::Refusal;
 
 use super::snapshot::Snapshot;
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
-    let defaults = match &snapshot.unreadable_defaults {
-        Some(cause) => Err(cause.as_str()),
-        None => Ok(&snapshot.bridge_defaults),
+    let Some(defaults) = &snapshot.defaults else {
+        return Vec::new();
     };
+    let engine = snapshot.engine.as_ref().map(|one| one.version.clone());
     let unknown = Tasks::new();
     let host = Host {
         networks: &snapshot.networks,
         own_networks: snapshot.own_networks().map(|one| one.id.as_str()).collect(),
         tasks: snapshot.containers.tasks().unwrap_or(&unknown),
         defaults,
+        engine: engine.ok_or_else(String::new),
+        has_dns: snapshot.has_dns,
     };
 
     let mut outages = Vec::new();

@@ -14,6 +14,7 @@ use weave_docker::engine::dockerd;
 use weave_gateway::has_gateway_label;
 
 use super::probes::addresses;
+use super::probes::docker_files::FileProbe;
 use super::probes::interfaces::InterfaceProbe;
 use super::probes::listeners::ListenerProbe;
 use super::probes::paths::PathProbe;
@@ -43,6 +44,7 @@ pub(super) struct Observer {
     sandboxes: SandboxProbe,
     listeners: ListenerProbe,
     paths: PathProbe,
+    files: FileProbe,
     mesh_due: Instant,
     version_due: Instant,
     routes_due: Instant,
@@ -53,6 +55,7 @@ impl Observer {
         let snapshot = Snapshot {
             peer: Some(daemon.mesh.id()),
             range: daemon.settings.ipalloc_range,
+            has_dns: daemon.interceptor.is_some(),
             ..Snapshot::default()
         };
 
@@ -63,6 +66,7 @@ impl Observer {
             sandboxes: SandboxProbe::new(),
             listeners: ListenerProbe::default(),
             paths: PathProbe::new(),
+            files: FileProbe::default(),
             mesh_due: Instant::now(),
             version_due: Instant::now(),
             routes_due: Instant::now(),
@@ -77,6 +81,10 @@ impl Observer {
         self.probe_mesh().await;
         if *self.daemon.docker.is_connected.borrow() {
             self.probe_engine().await;
+            self.snapshot.unreadable_files = self.files.probe(&self.daemon, &self.snapshot).await;
+        } else {
+            // The next dockerd may have another version and configuration.
+            self.version_due = Instant::now();
         }
         self.probe_containers().await;
         &self.snapshot
@@ -140,20 +148,11 @@ impl Observer {
             snapshot.plugin = probe("the plugin's name", name).await.flatten();
         }
 
-        // The driver reads daemon.json at each start of a container with ports.
         let is_due = Instant::now() >= self.version_due;
-        let mut running = snapshot.containers.running();
-        if is_due || running.any(|one| !one.host_ports.is_empty()) {
+        if is_due || !matches!(snapshot.defaults, Some(Ok(_))) {
             let paths = daemon.paths.clone();
-            let read = move || Ok::<_, Infallible>(dockerd::bridge_defaults(&paths));
-            match probe("Docker's configuration", blocking(read)).await {
-                Some(Ok(defaults)) => {
-                    snapshot.bridge_defaults = defaults;
-                    snapshot.unreadable_defaults = None;
-                }
-                Some(Err(error)) => snapshot.unreadable_defaults = Some(error.to_string()),
-                None => {}
-            }
+            let defaults = blocking(move || dockerd::defaults(&paths)).await;
+            snapshot.defaults = Some(defaults.map_err(|error| error.to_string()));
         }
 
         if is_due {

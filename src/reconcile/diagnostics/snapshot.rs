@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net};
 use weave_common::labels::ContainerLabels;
 use weave_common::types::{EndpointId, PeerId, SegmentId};
-use weave_docker::engine::dockerd::BridgeDefaults;
+use weave_docker::engine::dockerd::{BridgeDefaults, Defaults};
 use weave_docker::engine::{Network, Service, SwarmInfo, Version};
 use weave_docker::mirror::{Container, Containers};
 use weave_gateway::PortStatus;
@@ -15,6 +15,7 @@ use weave_health::AddressUsage;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_network::PathFault;
+use weave_plugin::verdict::Known;
 use weave_policy::{Allowlist, Guard};
 
 use super::probes::sandboxes::MissingSandboxes;
@@ -32,11 +33,14 @@ pub(super) struct Snapshot {
     pub listens_at: Option<IpAddr>,
     /// `IPALLOC_RANGE`.
     pub range: Ipv4Net,
+    /// Whether the daemon intercepts DNS queries.
+    pub has_dns: bool,
 
     pub engine: Option<Version>,
-    pub bridge_defaults: BridgeDefaults,
-    /// Why `bridge_defaults` could not be brought up to date, if so.
-    pub unreadable_defaults: Option<String>,
+    /// The configuration that dockerd has loaded.
+    pub defaults: Option<Known<Defaults>>,
+    /// Why Docker's files about containers or tasks cannot be read, if so.
+    pub unreadable_files: Option<String>,
     pub swarm: SwarmInfo,
     pub containers: Containers,
     pub networks: Vec<Network>,
@@ -86,6 +90,12 @@ pub(super) struct Labelled {
 }
 
 impl Snapshot {
+    /// Returns dockerd's settings for bridges, which are Docker's defaults while they are unknown.
+    pub(super) fn bridge_defaults(&self) -> BridgeDefaults {
+        let known = self.defaults.clone().and_then(Result::ok);
+        known.unwrap_or_default().bridge
+    }
+
     /// Returns the networks that use one of our drivers.
     pub(super) fn own_networks(&self) -> impl Iterator<Item = &Network> {
         let networks = self.networks.iter();

@@ -7,11 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use weave_common::types::parse_bool;
+use weave_common::text::shell_quote;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::Network;
 use weave_docker::mirror::Container;
-use weave_labels::keys::TRUSTED;
 use weave_policy::{ALLOW, EGRESS, Gap, POLICY_LABELS};
 
 /// The containers and networks of this host that are searched for policy gaps.
@@ -26,6 +25,8 @@ pub(super) struct Host<'a> {
     pub connected: BTreeMap<&'a str, bool>,
     /// The IDs of the tasks whose service has the label [`ALLOW`].
     pub labelled_by_service: BTreeSet<&'a str>,
+    /// The IDs of the containers whose gaps the user has accepted.
+    pub trusted: BTreeSet<&'a str>,
 }
 
 /// The gaps of all containers.
@@ -78,7 +79,7 @@ impl Host<'_> {
         let mut own_labels = POLICY_LABELS.into_iter();
         if let Some(key) = own_labels.find(|key| sidecar.labels.has(key) && differs(key)) {
             gaps.warnings
-                .push(ineffective(key, sidecar, &reason, REMEDY));
+                .push(ineffective(key, sidecar, &reason, REMEDY).outage());
             gaps.add(sidecar, reason);
         } else if self.has_rules(sidecar) {
             gaps.add(sidecar, reason);
@@ -114,23 +115,30 @@ impl Host<'_> {
                 // Docker admits only the published ports there.
                 Some(network) if network.ingress => is_published = true,
                 Some(network) if network.driver == "host" => {
-                    reasons.push("it uses the host's network namespace".to_owned());
+                    let reason = "it uses the host's network namespace".to_owned();
+                    reasons.push((reason, None));
                 }
                 Some(Network { name, driver, .. }) => {
-                    reasons.push(format!("it is open on the {driver} network {name}"));
+                    let reason = format!("it is open on the {driver} network {name}");
+                    reasons.push((reason, Some(name)));
                 }
-                None => reasons.push(format!("it is open on the network {id:.12}")),
+                None => reasons.push((format!("it is open on the network {id:.12}"), None)),
             }
         }
 
-        let is_accepted = container.labels.any(TRUSTED).map(parse_bool) == Some(Ok(true));
-        for reason in reasons {
+        let is_accepted = self.trusted.contains(container.id.as_str());
+        for (reason, network) in reasons {
             // A network's option promises nothing about other networks, but a label does.
             if !self.connected.contains_key(container.id.as_str()) {
                 gaps.warnings
                     .push(ineffective(ALLOW, container, &reason, REMEDY).outage());
             } else if self.has_label(container) && !is_accepted {
-                let warning = incomplete(container, &reason, REMEDY);
+                let mut remedy = REMEDY.to_owned();
+                if let Some(network) = network.filter(|_| !container.is_task()) {
+                    let (network, name) = (shell_quote(network), &container.name);
+                    remedy = format!("run `docker network disconnect {network} {name}`; {REMEDY}");
+                }
+                let warning = incomplete(container, &reason, &remedy);
                 gaps.warnings.push(warning.outage());
             }
             gaps.add(container, reason);
@@ -234,6 +242,7 @@ mod tests {
             own_networks: ["web", "public"].into(),
             connected,
             labelled_by_service: BTreeSet::new(),
+            trusted: BTreeSet::new(),
         };
 
         let gaps = host.find_gaps();

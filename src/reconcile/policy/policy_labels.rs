@@ -9,6 +9,7 @@ use weave_common::warnings::{Code, Warning, WarningSource};
 use weave_docker::mirror::Query;
 use weave_gateway::Request;
 use weave_linux::interfaces::GWBRIDGE;
+use weave_plugin::verdict::is_trusted;
 use weave_policy::Workload;
 
 use super::assigned_addresses::AssignedAddresses;
@@ -72,6 +73,9 @@ fn report_gaps(daemon: &Subsystems, locals: &ById, source: &WarningSource) {
 
     let connected = locals.iter().filter(|(_, one)| !one.endpoints.is_empty());
     let labelled = locals.iter().filter(|(_, one)| has_service_label(one));
+    let trusted = locals
+        .iter()
+        .filter(|(_, one)| one.labels.as_ref().is_some_and(is_trusted));
     let host = Host {
         containers: &containers,
         networks: &networks,
@@ -80,6 +84,7 @@ fn report_gaps(daemon: &Subsystems, locals: &ById, source: &WarningSource) {
             .map(|(id, one)| (&**id, has_option(one)))
             .collect(),
         labelled_by_service: labelled.map(|(id, _)| &**id).collect(),
+        trusted: trusted.map(|(id, _)| &**id).collect(),
     };
 
     // Docker's list of containers omits their capabilities.

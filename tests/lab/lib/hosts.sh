@@ -174,6 +174,8 @@ warnings_with() { # N CODE
 # Whether such a warning exists, and mentions a detail such as a container's name.
 has_warning() { warnings_with "$1" "$2" | matches -F -- "${3:-$2}"; } # N CODE [DETAIL]
 has_no_warning() { local all; all=$(warnings_with "$1" "$2") && [[ $all != *"${3:-$2}"* ]]; } # N CODE [DETAIL]
+has_outage() { weave "$1" report --json | jq -e --arg code "$2" 'any(.warnings[]; .code == $code and .outage)' >/dev/null; } # N CODE
+
 code_of_first_warning() { weave "$1" report --json | jq -r '.warnings[0].code'; } # N
 
 # Asserts that host N lists no warning. Those of other hosts end late.
@@ -225,6 +227,9 @@ plugin_enabled() { [[ $(d "$1" plugin inspect -f '{{.Enabled}}' "$PLUGIN") == tr
 
 # Prints the daemon's PID on host N. The supervisor does not match, as it has no further arguments.
 daemon_pid() { on "$1" pgrep -f '^/weave plugin .'; }
+
+# Stops or continues the daemon together with its supervisor, which would otherwise replace it.
+signal_plugin() { on "$1" sh -ec 'kill "-$0" $(ps -o ppid= -p "$1") "$1"' "$2" "$(daemon_pid "$1")"; } # N STOP|CONT
 
 # ---- networks and containers ------------------------------------------------------------------------
 

@@ -18,6 +18,12 @@ const PLUGIN_OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 const PLUGIN_CALL_TIMEOUT_SECS: u32 = 30;
 
 impl Engine {
+    /// Starts a stopped container.
+    pub async fn start_container(&self, name: &str) -> Result<(), EngineError> {
+        let path = format!("/containers/{}/start", escape(name));
+        self.modify(Method::POST, &path, &Value::Null).await
+    }
+
     /// Force-removes a container.
     pub async fn remove_container(&self, name: &str) -> Result<(), EngineError> {
         let path = format!("/containers/{}?force=true", escape(name));

@@ -116,6 +116,7 @@ mod tests {
     fn daemon(line: &str, variables: &str) -> Dockerd {
         let args = |text: &str| text.split_whitespace().map(str::to_owned).collect();
         Dockerd {
+            identity: String::new(),
             args: args(line),
             environment: args(variables),
             config: Value::Null,

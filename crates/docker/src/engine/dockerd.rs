@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nix::sys::socket::{getsockopt, sockopt};
-use serde_json::Value;
+use serde_json::{Value, json};
 use thiserror::Error;
 use weave_common::paths::Paths;
 use weave_common::text;
@@ -21,6 +21,19 @@ const CONFIG_FILE: &str = "/etc/docker/daemon.json";
 /// The option for containers without `--stop-timeout` (moby, `daemon/config/config.go`).
 const STOP_TIMEOUT: &str = "default-stop-timeout";
 
+/// The keys of the configuration file that we use, and that dockerd reads only at its start. Others
+/// can hold credentials, so they are not copied.
+const STARTUP_KEYS: [&str; 8] = [
+    "bridge",
+    "default-network-opts",
+    STOP_TIMEOUT,
+    "dns",
+    "host-gateway-ip",
+    "host-gateway-ips",
+    "ip",
+    "userland-proxy",
+];
+
 /// The configuration file of dockerd is unreadable or malformed.
 #[derive(Debug, Error)]
 #[error("cannot read Docker's configuration file {path}: {error}", path = path.display())]
@@ -29,21 +42,33 @@ pub struct ConfigFileError {
     error: io::Error,
 }
 
-/// Returns the DNS servers that dockerd gives its containers in place of the host's.
-///
-/// # Errors
-/// Fails if the dockerd process cannot be found, or its configuration file cannot be read.
-pub fn name_servers(paths: &Paths) -> io::Result<Vec<IpAddr>> {
-    Ok(Dockerd::with_config(paths)?.addresses("dns"))
+/// The settings of dockerd that apply to each container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Defaults {
+    /// The settings for bridge networks.
+    pub bridge: BridgeDefaults,
+    /// The DNS servers that containers get in place of the host's.
+    pub name_servers: Vec<IpAddr>,
+    /// The addresses that `host-gateway` stands for in `--add-host`.
+    pub host_gateway: Vec<IpAddr>,
 }
 
-/// Returns the addresses that `host-gateway` stands for in `--add-host`: the configured ones, or
-/// else those of the default bridge (moby, `daemon/daemon_unix.go`, `setHostGatewayIP`).
+/// Returns the settings with which dockerd has started.
 ///
 /// # Errors
-/// Fails like [`name_servers`], or if the host's addresses cannot be listed.
-pub fn host_gateway(paths: &Paths) -> io::Result<Vec<IpAddr>> {
+/// Fails if the dockerd process cannot be found, or its configuration file has never been readable.
+pub fn defaults(paths: &Paths) -> io::Result<Defaults> {
     let daemon = Dockerd::with_config(paths)?;
+    Ok(Defaults {
+        bridge: bridge_defaults(&daemon),
+        name_servers: daemon.addresses("dns"),
+        host_gateway: host_gateway(&daemon)?,
+    })
+}
+
+/// Returns the configured addresses, or else those of the default bridge (moby,
+/// `daemon/daemon_unix.go`, `setHostGatewayIP`).
+fn host_gateway(daemon: &Dockerd) -> io::Result<Vec<IpAddr>> {
     let mut addresses = daemon.addresses("host-gateway-ip");
     addresses.extend(daemon.addresses("host-gateway-ips"));
     if !addresses.is_empty() {
@@ -68,13 +93,7 @@ pub struct BridgeDefaults {
     pub lacks_proxy: bool,
 }
 
-/// Returns the settings for bridge networks.
-///
-/// # Errors
-/// Fails like [`name_servers`].
-pub fn bridge_defaults(paths: &Paths) -> io::Result<BridgeDefaults> {
-    let daemon = Dockerd::with_config(paths)?;
-
+fn bridge_defaults(daemon: &Dockerd) -> BridgeDefaults {
     let mut options = BTreeMap::new();
     let configured = daemon.config["default-network-opts"]["bridge"].as_object();
     for (key, value) in configured.into_iter().flatten() {
@@ -89,17 +108,17 @@ pub fn bridge_defaults(paths: &Paths) -> io::Result<BridgeDefaults> {
         }
     }
 
-    Ok(BridgeDefaults {
+    BridgeDefaults {
         options,
         lacks_proxy: daemon.switch("userland-proxy") == Some(false),
-    })
+    }
 }
 
 /// Returns the host's address for the ports that name none on the default bridge, unless that is all
 /// addresses.
 ///
 /// # Errors
-/// Fails like [`name_servers`].
+/// Fails like [`defaults`].
 pub fn default_bind_address(paths: &Paths) -> io::Result<Option<IpAddr>> {
     let address = Dockerd::with_config(paths)?.addresses("ip").pop();
     Ok(address.filter(|address| *address != Ipv4Addr::UNSPECIFIED))
@@ -108,7 +127,7 @@ pub fn default_bind_address(paths: &Paths) -> io::Result<Option<IpAddr>> {
 /// Returns the value of `default-stop-timeout` in seconds, if it is set. The API does not report it.
 ///
 /// # Errors
-/// Fails like [`name_servers`].
+/// Fails like [`defaults`].
 pub(crate) fn default_stop_timeout(paths: &Paths) -> io::Result<Option<u32>> {
     let daemon = Dockerd::with_config(paths)?;
     let configured = daemon.config[STOP_TIMEOUT].to_string();
@@ -124,6 +143,8 @@ pub(super) struct Dockerd {
     pub environment: Vec<String>,
     /// The contents of the configuration file.
     pub config: Value,
+    /// Differs between any two processes since the last boot.
+    pub identity: String,
 }
 
 impl Dockerd {
@@ -172,6 +193,7 @@ impl Dockerd {
             args,
             environment,
             config: Value::Null,
+            identity: identity(&process)?,
         }))
     }
 
@@ -218,9 +240,25 @@ impl Dockerd {
         (!value.is_empty()).then_some(value)
     }
 
+    /// Finds the process, with the [`STARTUP_KEYS`] as they were when it was first seen. It has not
+    /// read any later edit, so that must have no effect here either.
     fn with_config(paths: &Paths) -> io::Result<Self> {
         let mut daemon = Self::find(paths)?;
-        daemon.config = daemon.read_config().map_err(io::Error::other)?;
+        let path = paths.loaded_docker_config();
+        let saved = fs::read(&path).unwrap_or_default();
+        if let Ok((identity, config)) = serde_json::from_slice::<(String, Value)>(&saved)
+            && identity == daemon.identity
+        {
+            daemon.config = config;
+            return Ok(daemon);
+        }
+
+        let config = daemon.read_config().map_err(io::Error::other)?;
+        let settings = STARTUP_KEYS.iter().map(|&key| (key, config[key].clone()));
+        daemon.config = settings.collect();
+
+        // The directory is missing until the daemon has run.
+        let _ = fs::write(path, json!([daemon.identity, daemon.config]).to_string());
         Ok(daemon)
     }
 
@@ -258,6 +296,14 @@ fn parse_config(bytes: &[u8]) -> io::Result<Value> {
         "" => Ok(Value::Null),
         json => serde_json::from_str(json).map_err(io::Error::other),
     }
+}
+
+/// Returns the ID and the start time of a process (proc_pid_stat(5), fields 1 and 22).
+fn identity(process: &Path) -> io::Result<String> {
+    let stat = fs::read_to_string(process.join("stat"))?;
+    let (id, fields) = stat.rsplit_once(") ").unwrap_or_default();
+    let started = fields.split(' ').nth(19).unwrap_or_default();
+    Ok(format!("{id}) {started}"))
 }
 
 /// Reads a file of strings that are separated by NUL bytes.

@@ -69,6 +69,8 @@ pub struct Detail {
     pub domain: String,
     /// The values of `--dns`.
     pub nameservers: Vec<IpAddr>,
+    /// The values of `--add-host`.
+    pub extra_hosts: Vec<String>,
     /// The values of `--dns-option`.
     pub dns_options: Vec<String>,
     /// The name of the OCI runtime, such as `runc`.
@@ -242,6 +244,7 @@ impl Detail {
             hostname: config.hostname.clone(),
             domain: config.domainname.clone(),
             nameservers: nameservers.filter_map(|text| text.parse().ok()).collect(),
+            extra_hosts: container.host_config.extra_hosts.clone(),
             dns_options: container.host_config.dns_options.clone(),
             runtime: container.host_config.runtime.clone(),
             pid: container.state.pid,

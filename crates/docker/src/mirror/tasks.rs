@@ -119,7 +119,9 @@ impl Reader {
             }
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
             Err(error) => {
-                if !std::mem::replace(&mut self.has_warned, true) {
+                // A host that turns out not to be in a swarm has no such file.
+                let is_missing = error.kind() == io::ErrorKind::NotFound;
+                if !is_missing && !std::mem::replace(&mut self.has_warned, true) {
                     warn!(
                         %error,
                         path = %path.display(),

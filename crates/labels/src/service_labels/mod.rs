@@ -12,30 +12,11 @@ mod shell;
 #[cfg(test)]
 mod tests;
 
-use std::io;
-
-use thiserror::Error;
 use weave_common::labels::LabelMap;
 
 pub use self::register::{Assigned, policy_of};
 pub use self::shell::{Changes, ServicePolicies};
 use super::keys::{self, Place, UnknownKey};
-
-/// The reason why a task must not start.
-#[derive(Debug, Error)]
-pub enum ServiceLabelError {
-    /// The service has a label that has no effect there.
-    #[error("the label {} has no effect on service {service}; {}", .key.key, .key.hint)]
-    Misplaced {
-        /// The service's name.
-        service: String,
-        /// The label's key, with its correction.
-        key: UnknownKey,
-    },
-    /// The labels are unknown.
-    #[error("cannot read the labels of the task's service in Docker's data root: {0}; try again")]
-    Files(#[from] io::Error),
-}
 
 /// Checks the keys among the `labels` of a service. `of_containers` looks up a label of its containers.
 ///

@@ -10,7 +10,7 @@ use weave_docker::mirror::{Containers, Mirror};
 use weave_docker::task_store::Task;
 use weave_mesh::{Kind, Mesh, MeshEvent, Presence, Records, codec};
 
-use super::register::{Assigned, Register, Registers, Table, mentions_policy};
+use super::register::{Assigned, Register, Registers, Table};
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -61,13 +61,6 @@ impl ServicePolicies {
     /// Subscribes to changes.
     pub fn changes(&self) -> Changes {
         Changes(self.table.subscribe())
-    }
-
-    /// Returns whether a task may get a policy from its service.
-    pub(crate) fn concerns(&self, task: &Task) -> bool {
-        let table = self.table.borrow();
-        let register = table.registers().get(&task.service_id);
-        mentions_policy(&task.service_labels) || register.is_some_and(Register::has_policy)
     }
 
     /// Follows the managers' registers until shutdown. On a manager, it also publishes them.

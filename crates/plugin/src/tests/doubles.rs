@@ -40,6 +40,7 @@ pub(crate) fn assemble(
     files: ContainerFiles,
     store: &Store,
 ) -> Drivers {
+    let paths = weave_common::paths::Paths::below("/nonexistent");
     Drivers {
         policy: Enforcer::in_memory(networks.clone()),
         gateways: Gateways::in_memory(networks.clone()),
@@ -56,7 +57,8 @@ pub(crate) fn assemble(
         fixed_owners: FixedOwners::default(),
         swarm_tasks: Arc::new(NoTasks),
         failed_waits: Arc::default(),
-        paths: weave_common::paths::Paths::below("/nonexistent"),
+        repeated_starts: crate::repeated_starts::RepeatedStarts::new(&paths),
+        paths,
     }
 }
 

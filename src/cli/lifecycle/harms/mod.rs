@@ -97,6 +97,8 @@ pub(super) struct Upgrade<'a> {
     pub(super) plugin: Option<&'a Plugin>,
     /// Whether the launch leaves the host with any trusted subnet.
     pub(super) trusts_a_subnet: bool,
+    /// Whether it leaves weaveDNS enabled.
+    pub(super) has_dns: bool,
 }
 
 impl Upgrade<'_> {

@@ -6,7 +6,8 @@ use weave_docker::engine::{self, Engine, EngineError, dockerd, found};
 use weave_docker::mirror::Container;
 use weave_docker::task_store::{self, TASK_DATABASE};
 use weave_plugin::default_network::LEGACY_DRIVERS;
-use weave_plugin::next_start::{Host, Refusal};
+use weave_plugin::next_start::Host;
+use weave_plugin::verdict::Refusal;
 
 use super::{Harm, Kind, Upgrade};
 use crate::cli::error::CommandError;
@@ -22,12 +23,17 @@ pub(super) async fn find(upgrade: &Upgrade<'_>) -> Result<Vec<Harm>, CommandErro
         .iter()
         .filter(|one| has_our_driver(one, Some(install::name(upgrade.plugin))));
     let data_root = DataRoot::in_use(paths).unwrap_or_default();
-    let defaults = dockerd::bridge_defaults(paths).map_err(|error| error.to_string());
+    let defaults = dockerd::defaults(paths).map_err(|error| error.to_string());
+
+    // Only a swarm node has the file, and the services are judged below.
+    let tasks = task_store::read(&data_root.resolve(paths).join(TASK_DATABASE));
     let host = Host {
         networks: &networks,
         own_networks: own.map(|one| one.id.as_str()).collect(),
-        tasks: &task_store::read(&data_root.resolve(paths).join(TASK_DATABASE))?,
-        defaults: defaults.as_ref().map_err(String::as_str),
+        tasks: &tasks.unwrap_or_default(),
+        defaults: &defaults,
+        engine: Ok(engine.release().await?),
+        has_dns: upgrade.has_dns,
     };
 
     // A container may be removed between the list and its inspection.
@@ -129,6 +135,7 @@ mod tests {
         let others = [
             ("/containers/json", json!(listed).to_string()),
             ("/info", "{}".to_owned()),
+            ("/version", json!({"Version": "29.0.0"}).to_string()),
             ("/networks", networks.to_string()),
             ("/images/plain/json", classic_image(&[])),
             ("/images/labelled/json", classic_image(&[typo])),
@@ -145,6 +152,7 @@ mod tests {
             store: &Store::at(paths.state()),
             plugin: None,
             trusts_a_subnet: false,
+            has_dns: true,
         };
         let harms = find(&upgrade).await.unwrap();
         assert_eq!(

@@ -147,11 +147,8 @@ configure_docker '{"ip": "127.0.0.1", "icc": false, "mtu": 1400}'
 row 'settings for the default bridge only' equal
 
 configure_docker '{}'
-run 1 earlier weave -p 8090:80
 on 1 sh -c 'echo "{" >/etc/docker/daemon.json'
-wait_for 10 has_warning 1 start-refused 'container earlier'
-d 1 rm -f earlier >/dev/null
-row 'an unreadable daemon.json' refused 'cannot tell at which address'
+row 'an edit of daemon.json that dockerd has not read' equal
 on 1 sh -c 'echo "{}" >/etc/docker/daemon.json'
 d 1 network rm docker_gwbridge >/dev/null
 d 1 network create -o $BRIDGE.name=docker_gwbridge docker_gwbridge >/dev/null

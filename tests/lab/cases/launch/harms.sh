@@ -6,9 +6,14 @@
 
 next=$WORK/next
 other_build "$next"
-set_docker_config() { on 1 sh -c 'echo "$0" >/etc/docker/daemon.json' "$1"; } # JSON
+set_docker_config() { # JSON
+  on 1 sh -c 'echo "$0" >/etc/docker/daemon.json' "$1"
+  lab dockerd 1 restart --live-restore
+  wait_for 30 has_scope 1 local
+}
 
 launch_up 2 --password=first-password
+set_docker_config '{}'
 run 1 plain weave
 run 1 guarded weave --label works.weave.allow=plain
 run 1 published weave -p 8080:80
