@@ -148,7 +148,8 @@ def idle(builds: list[Build], patterns: list[str], seconds: int) -> list[float]:
 
 @contextlib.contextmanager
 def paused(builds: list[Build]) -> Iterator[None]:
-    daemons = [build.process(DAEMON) for build in builds]
+    # The supervisor would replace a daemon that does not respond.
+    daemons = [build.process(one) for build in builds for one in ("^/weave plugin$", DAEMON)]
     try:
         for pid in daemons:
             os.kill(pid, signal.SIGSTOP)

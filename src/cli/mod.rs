@@ -287,6 +287,9 @@ enum Command {
     /// Run the daemon as Docker's managed plugin
     #[command(hide = true)]
     Plugin(start::Plugin),
+    /// Respond to Docker for a plugin that was killed
+    #[command(hide = true)]
+    StandIn(start::StandIn),
     /// Start the plugin without the legacy drivers and the API proxy
     #[command(hide = true, after_help = EXIT_CODES)]
     LaunchRouter(launch::Launch),
@@ -500,6 +503,7 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         // The daemon, which sets up a runtime of its own.
         Command::Daemon(command) => command.run(paths),
         Command::Plugin(command) => command.run(paths),
+        Command::StandIn(command) => command.run(&paths),
 
         // Managing the plugin through Docker.
         Command::Launch(command) => change(json, command.run(&paths, &client, None)),

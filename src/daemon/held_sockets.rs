@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, thread};
 
 use weave_linux::fd_store;
@@ -13,11 +14,11 @@ pub(super) struct HeldSockets(BTreeMap<String, OwnedFd>);
 
 impl HeldSockets {
     /// Passes the sockets to a daemon that has just started, and follows its requests until it has
-    /// exited.
+    /// exited. Each of its heartbeats sets `has_heartbeat`.
     ///
     /// # Errors
     /// Fails if the daemon has exited before it has received all sockets. They are kept.
-    pub(super) fn serve(&mut self, daemon: &Channel) -> io::Result<()> {
+    pub(super) fn serve(&mut self, daemon: &Channel, has_heartbeat: &AtomicBool) -> io::Result<()> {
         for (name, socket) in &self.0 {
             daemon.send_descriptor(name, socket.as_fd())?;
         }
@@ -28,6 +29,7 @@ impl HeldSockets {
                 Message::Store(name, socket) => drop(self.0.insert(name, socket)),
                 Message::Remove(name) => self.remove(&name),
                 Message::Barrier(fd) => drop(fd),
+                Message::Heartbeat => has_heartbeat.store(true, Ordering::Relaxed),
                 Message::Ready => {}
             }
         }

@@ -14,8 +14,10 @@ mod held_sockets;
 pub(crate) mod ipam;
 pub(crate) mod log_file;
 mod priority;
-
+pub(crate) mod stand_in;
 pub(crate) mod supervisor;
+pub(crate) mod supervisor_log;
+mod watchdog;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +37,7 @@ use weave_common::store::Store;
 use weave_common::task::{blocking, run_blocking};
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_config::LoadedSettings;
-use weave_datapath::{DatapathConfig, HostDatapath, namespace_pin};
+use weave_datapath::{DatapathConfig, DatapathError, HostDatapath, namespace_pin};
 use weave_dns::Dns;
 use weave_firewall::port_filter;
 use weave_firewall::reconciler::Firewall;
@@ -69,6 +71,9 @@ use crate::subsystems::Subsystems;
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
 const DEFAULT_MTU: u16 = 1500;
+
+/// Delay before the datapath is opened again, if the host lacks memory or process IDs.
+const SHORTAGE_DELAY: Duration = Duration::from_secs(1);
 
 /// Time allowed for a graceful shutdown. Docker kills a plugin after ten seconds.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -105,6 +110,9 @@ pub(crate) async fn run(
     // Install the handlers first, so that a signal during startup leads to a graceful shutdown.
     let terminate = signal(SignalKind::terminate())?;
     let interrupt = signal(SignalKind::interrupt())?;
+
+    // This outlasts the other tasks, because the shutdown can hang too.
+    tokio::spawn(watchdog::send_heartbeats(plugin.is_some()));
 
     let sources = Sources {
         settings: &loaded.settings,
@@ -658,12 +666,19 @@ async fn follow_status_address(
 
 /// Opens the datapath. On failure, sets a warning and returns one that rejects all changes.
 async fn open_datapath(context: &DaemonContext) -> HostDatapath {
-    let config = DatapathConfig {
-        run_dir: context.paths.run(),
-        vxlan_port: context.settings.port.vxlan(),
+    let opened = loop {
+        let config = DatapathConfig {
+            run_dir: context.paths.run(),
+            vxlan_port: context.settings.port.vxlan(),
+        };
+        match blocking(move || HostDatapath::open(&config)).await {
+            Err(error @ DatapathError::Shortage { .. }) => warn!("{error}"),
+            opened => break opened,
+        }
+        sleep(SHORTAGE_DELAY).await;
     };
 
-    match blocking(move || HostDatapath::open(&config)).await {
+    match opened {
         Ok(datapath) => datapath,
         Err(error) => {
             let message = format!("the datapath is unavailable: {error}");

@@ -1,36 +1,42 @@
 //! Entry point of the managed plugin: a supervisor that runs the daemon and restarts it after a
-//! crash or an upgrade.
+//! crash, a [hang](watchdog) or an upgrade.
 //!
 //! It holds the daemon's listening sockets meanwhile, as systemd does for the service.
 //!
-//! Docker restarts plugins too, but permanently disables one that exits within 0.5 s of a restart.
+//! Docker restarts plugins too, but not during a shortage, and not twice in a row without
+//! [help](super::stand_in).
 //!
 //! An upgrade replaces the plugin's executable while the supervisor keeps running, so a supervisor
 //! can start the daemon of a later release. A release that changes the daemon's arguments, exit
 //! codes or capabilities must also change the manifest, which makes an upgrade recreate the plugin.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::process::{Child, Command, ExitStatus};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::{AccessFlags, Pid, access};
-use parking_lot::Mutex;
 use thiserror::Error;
+use weave_common::paths::Paths;
 use weave_linux::mount_namespace::{self, EnterError};
 use weave_linux::notify::Channel;
 use weave_linux::open_files;
+use weave_linux::shortage::is_shortage;
 
 use super::failed_start;
 use super::held_sockets::HeldSockets;
-use super::log_file::LogWriter;
+use super::stand_in::StandIn;
+use super::supervisor_log::{Log, Stream};
+use super::watchdog::{self, Watchdog};
 
 /// Mount point of the plugin's socket directory. On the host, the directory is named after the
 /// plugin ID (moby, `daemon/pkg/plugin/manager_linux.go`).
@@ -67,7 +73,7 @@ pub(crate) enum SupervisorError {
         source: io::Error,
         remedy: &'static str,
     },
-    /// Waiting for the daemon or signalling it failed.
+    /// Signals could not be received.
     #[error("cannot supervise the daemon: {0}; start the plugin again")]
     Process(#[from] io::Error),
 }
@@ -75,7 +81,7 @@ pub(crate) enum SupervisorError {
 /// Runs the daemon, restarting it until it exits successfully or a signal requests shutdown.
 ///
 /// If the daemon cannot be started, [reports the cause](failed_start) until shutdown instead.
-pub(crate) fn supervise(log: &Path) -> Result<(), SupervisorError> {
+pub(crate) fn supervise(paths: &Paths) -> Result<(), SupervisorError> {
     let mounts = fs::read_to_string(MOUNTINFO).map_err(|source| SupervisorError::File {
         operation: "read",
         path: MOUNTINFO.into(),
@@ -86,7 +92,7 @@ pub(crate) fn supervise(log: &Path) -> Result<(), SupervisorError> {
     let socket_dir = File::open(SOCKET_DIR).map_err(|_| SupervisorError::NotAPlugin)?;
     failed_start::clear(Path::new(SOCKET_DIR));
 
-    match run_daemon(id, &mounts, log) {
+    match run_daemon(id, &mounts, paths) {
         Err(error @ (SupervisorError::Enter(_) | SupervisorError::File { .. })) => {
             let _ = writeln!(io::stderr(), "the plugin failed to start: {error}");
             Ok(failed_start::report(&error.to_string(), &socket_dir)?)
@@ -96,7 +102,7 @@ pub(crate) fn supervise(log: &Path) -> Result<(), SupervisorError> {
 }
 
 /// Runs the daemon in Docker's mount namespace, and restarts it whenever it crashes.
-fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), SupervisorError> {
+fn run_daemon(id: &str, plugin_mounts: &str, paths: &Paths) -> Result<(), SupervisorError> {
     // The descriptor still leads to the plugin's files once the root directory has changed.
     let root = File::open("/").map_err(|source| SupervisorError::File {
         operation: "open",
@@ -107,62 +113,60 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
     let installed = PathBuf::from(format!("/proc/self/fd/{}{PROGRAM}", root.as_raw_fd()));
     mount_namespace::enter_parent()?;
 
-    // `wait` receives these synchronously. The threads that copy the output inherit the mask.
-    let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD]
+    // `wait` receives these synchronously. All further threads inherit the mask.
+    let mask: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD]
         .into_iter()
         .collect();
-    signals.thread_block().map_err(io::Error::from)?;
+    mask.thread_block().map_err(io::Error::from)?;
+    let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC).map_err(io::Error::from)?;
 
-    let log = LogWriter::open(log).map_err(|source| SupervisorError::File {
+    let log = Log::open(&paths.plugin_log()).map_err(|source| SupervisorError::File {
         operation: "create the log",
-        path: log.to_owned(),
+        path: paths.plugin_log(),
         source,
         remedy: "make sure that its directory can be created and is writable for dockerd",
     })?;
-    let log = Arc::new(Mutex::new(log));
-    log_line("the plugin is starting", io::stdout(), &log);
+    log.line(Stream::Info, "the plugin is starting");
+
+    let program = || program_on_host(&installed, plugin_mounts).unwrap_or(installed.clone());
+    let _stand_in = StandIn::start(&program(), id, paths).inspect_err(|error| {
+        let message = format!("Docker may give up on the plugin if it is killed twice: {error}");
+        log.line(Stream::Info, &message);
+    });
 
     open_files::raise_limit();
     let mut sockets = HeldSockets::default();
     let mut has_started = false;
     loop {
         let started = Instant::now();
-        let (channel, stdin) = Channel::pair()?;
-        let program =
-            program_on_host(&installed, plugin_mounts).unwrap_or_else(|| installed.clone());
-        let mut daemon = match spawn_daemon(&program, id, stdin) {
-            Ok(daemon) => daemon,
-            // The cause is then temporary, such as a lack of memory, and Docker restarts us.
-            Err(error) if has_started => return Err(error.into()),
-            Err(source) => {
-                return Err(SupervisorError::File {
-                    operation: "execute the daemon",
-                    path: program,
-                    source,
-                    remedy: "check the host's limits on memory and processes",
-                });
-            }
-        };
+        let program = program();
+        let (status, shutdown_requested) =
+            match run_once(&program, id, &mut sockets, &signals, &log) {
+                Ok(end) => end,
+                // A shortage of memory or process IDs would keep Docker from restarting us too.
+                Err(error) if has_started || is_shortage(&error) => {
+                    let message = format!("failed to start the daemon: {error}; retrying");
+                    log.line(Stream::Error, &message);
+                    if next_signal(&signals, RESTART_INTERVAL).is_some_and(is_shutdown) {
+                        return Ok(());
+                    }
+                    continue;
+                }
+                Err(source) => {
+                    return Err(SupervisorError::File {
+                        operation: "execute the daemon",
+                        path: program,
+                        source,
+                        remedy: "install the plugin again",
+                    });
+                }
+            };
         has_started = true;
-
-        let copiers = copy_output(&mut daemon, &log);
-        let store = thread::spawn(move || {
-            // The exit status tells why the daemon has gone.
-            let _ = sockets.serve(&channel);
-            sockets
-        });
-        let (status, shutdown_requested) = wait(&mut daemon, &signals, &log)?;
-        sockets = store.join().unwrap_or_default();
-
-        // Let the daemon's last lines, such as a panic message, reach the log before ours.
-        for copier in copiers {
-            let _ = copier.join();
-        }
 
         if shutdown_requested {
             if is_fault(status) {
                 let message = format!("{CRASH_MESSAGE} ({status}) while it was stopping");
-                log_line(&message, io::stderr(), &log);
+                log.line(Stream::Error, &message);
             }
             return Ok(());
         }
@@ -170,16 +174,52 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
         // The daemon exits successfully when it needs Docker to query the plugin's scope again.
         if status.success() {
             let message = "the plugin is stopping because the daemon has shut down";
-            log_line(message, io::stdout(), &log);
+            log.line(Stream::Info, message);
             return Ok(());
         }
 
         if status.code() != Some(RESTART_CODE.into()) {
             let message = format!("{CRASH_MESSAGE} ({status}); restarting it");
-            log_line(&message, io::stderr(), &log);
+            log.line(Stream::Error, &message);
             thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
         }
     }
+}
+
+/// Runs one daemon until it has exited and all of its output is logged. Returns its exit status and
+/// whether shutdown was requested.
+///
+/// # Errors
+/// Fails if the daemon cannot be started. It is started last, so it is not running then.
+fn run_once(
+    program: &Path,
+    plugin_id: &str,
+    sockets: &mut HeldSockets,
+    signals: &SignalFd,
+    log: &Log,
+) -> io::Result<(ExitStatus, bool)> {
+    let has_heartbeat = &AtomicBool::new(false);
+    thread::scope(|scope| {
+        // Each thread ends once the other end of its channel is closed.
+        let copied = |stream| {
+            let (reader, writer) = io::pipe()?;
+            thread::Builder::new().spawn_scoped(scope, move || log.copy(stream, reader))?;
+            io::Result::Ok(writer)
+        };
+        let (stdout, stderr) = (copied(Stream::Info)?, copied(Stream::Error)?);
+        let (channel, stdin) = Channel::pair()?;
+        let serve = move || sockets.serve(&channel, has_heartbeat);
+        thread::Builder::new().spawn_scoped(scope, serve)?;
+
+        let mut daemon = Command::new(program)
+            .arg0(PROGRAM)
+            .args(["plugin", plugin_id])
+            .stdin(stdin)
+            .stdout(stdout)
+            .stderr(stderr)
+            .spawn()?;
+        Ok(wait(&mut daemon, signals, has_heartbeat, log))
+    })
 }
 
 /// Returns whether a process was ended by a signal that it caused itself, unlike SIGTERM or SIGKILL.
@@ -188,26 +228,6 @@ fn is_fault(status: ExitStatus) -> bool {
         status.signal(),
         Some(libc::SIGABRT | libc::SIGBUS | libc::SIGFPE | libc::SIGILL | libc::SIGSEGV)
     )
-}
-
-fn spawn_daemon(program: &Path, plugin_id: &str, stdin: OwnedFd) -> io::Result<Child> {
-    Command::new(program)
-        .arg0(PROGRAM)
-        .args(["plugin", plugin_id])
-        .stdin(stdin)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-}
-
-/// Writes one of the supervisor's own messages to `to` and the log. `tests/lab/lib/crashes.sh`
-/// relies on their wording.
-fn log_line(message: &str, mut to: impl Write, log: &Mutex<LogWriter>) {
-    let line = format!("{message}\n");
-
-    // Neither a closed pipe nor a full disk may stop the supervisor.
-    let _ = to.write_all(line.as_bytes());
-    let _ = log.lock().append(line.as_bytes());
 }
 
 /// A line of `/proc/PID/mountinfo` (proc(5), fields 3 to 5).
@@ -277,51 +297,49 @@ fn roots_on_host(plugin_mounts: &str, host_mounts: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Waits for the daemon to exit, forwarding SIGTERM and SIGINT to it as SIGTERM. Returns its exit
-/// status and whether shutdown was requested.
+/// Waits for the daemon to exit, forwarding SIGTERM and SIGINT to it as SIGTERM, and killing it if it
+/// hangs. Returns its exit status and whether shutdown was requested.
 fn wait(
     daemon: &mut Child,
-    signals: &SigSet,
-    log: &Mutex<LogWriter>,
-) -> io::Result<(ExitStatus, bool)> {
+    signals: &SignalFd,
+    has_heartbeat: &AtomicBool,
+    log: &Log,
+) -> (ExitStatus, bool) {
+    // Our own child can be signalled until it has been waited for, so neither can fail.
+    let pid = Pid::from_raw(daemon.id().cast_signed());
+    let mut watchdog = Watchdog::default();
     let mut shutdown_requested = false;
     loop {
-        if signals.wait()? != Signal::SIGCHLD {
+        let signal = next_signal(signals, watchdog::INTERVAL);
+        if signal.is_some_and(is_shutdown) {
             shutdown_requested = true;
-            kill(Pid::from_raw(daemon.id().cast_signed()), Signal::SIGTERM)?;
-            log_line("the plugin is stopping on request", io::stdout(), log);
-        } else if let Some(status) = daemon.try_wait()? {
-            return Ok((status, shutdown_requested));
+            let _ = kill(pid, Signal::SIGTERM);
+            log.line(Stream::Info, "the plugin is stopping on request");
+        }
+        if let Ok(Some(status)) = daemon.try_wait() {
+            return (status, shutdown_requested);
+        }
+
+        if signal.is_none() && watchdog.hangs(has_heartbeat.swap(false, Ordering::Relaxed), pid) {
+            log.line(Stream::Error, "the daemon hangs; killing it");
+            let _ = kill(pid, Signal::SIGKILL);
         }
     }
 }
 
-/// Spawns the threads that copy the daemon's output to ours and to the log.
-fn copy_output(daemon: &mut Child, log: &Arc<Mutex<LogWriter>>) -> Vec<JoinHandle<()>> {
-    // Keep the streams separate, because dockerd derives the log level from the stream.
-    let mut copiers = Vec::new();
-    if let Some(stdout) = daemon.stdout.take() {
-        let log = Arc::clone(log);
-        copiers.push(thread::spawn(move || copy(stdout, io::stdout(), &log)));
+/// Returns the next signal, or `None` after `timeout`.
+fn next_signal(signals: &SignalFd, timeout: Duration) -> Option<Signal> {
+    let mut readable = [PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
+    let timeout = PollTimeout::try_from(timeout).ok()?;
+    if poll(&mut readable, timeout) != Ok(1) {
+        return None;
     }
-    if let Some(stderr) = daemon.stderr.take() {
-        let log = Arc::clone(log);
-        copiers.push(thread::spawn(move || copy(stderr, io::stderr(), &log)));
-    }
-    copiers
+    let number = signals.read_signal().ok()??.ssi_signo;
+    Signal::try_from(number.cast_signed()).ok()
 }
 
-/// Copies lines from one of the daemon's output streams to `to` and the log, until EOF.
-fn copy(from: impl Read, mut to: impl Write, log: &Mutex<LogWriter>) {
-    let mut from = BufReader::new(from);
-    let mut line = Vec::new();
-
-    while from.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-        // Ignore write errors: the pipe has no reader while dockerd is down.
-        let _ = to.write_all(&line);
-        let _ = log.lock().append(&line);
-        line.clear();
-    }
+fn is_shutdown(signal: Signal) -> bool {
+    signal != Signal::SIGCHLD
 }
 
 #[cfg(test)]

@@ -158,7 +158,10 @@ def _kill_daemon(host, fault):
 
 @contextlib.contextmanager
 def _pause_daemon(host, fault):
-    with _signalled(host, fault, host.daemon_pid(), signal.SIGSTOP) as daemon:
+    # The supervisor replaces a daemon that is paused for long.
+    pid = host.daemon_pid()
+    host.killed_daemons.add(pid)
+    with _signalled(host, fault, pid, signal.SIGSTOP) as daemon:
         yield
         daemon.send_signal(signal.SIGCONT)
 

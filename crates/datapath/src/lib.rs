@@ -137,6 +137,14 @@ pub enum DatapathError {
         /// The error that the kernel returned.
         reason: String,
     },
+    /// The host lacks memory, process IDs or descriptors for now.
+    #[error("cannot use {what} for now: {reason}; check the host's memory and its limits")]
+    Shortage {
+        /// The feature that was to be used.
+        what: &'static str,
+        /// The error that the kernel returned.
+        reason: String,
+    },
     /// One step of an operation failed. Earlier steps are not rolled back, and a retry completes
     /// the operation.
     #[error("cannot {step}: {reason}")]

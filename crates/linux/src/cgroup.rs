@@ -1,9 +1,10 @@
-//! The CPU weight of a container's cgroup, in both versions of the interface (cgroups(7)).
+//! A container's cgroups, in both versions of the interface (cgroups(7)).
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use nix::unistd::Pid;
 use thiserror::Error;
 
 const OWN_CGROUPS: &str = "/proc/self/cgroup";
@@ -13,7 +14,7 @@ const MOUNT_POINT: &str = "/sys/fs/cgroup";
 const DEFAULT_SHARES: u32 = 1024;
 const DEFAULT_WEIGHT: u32 = 100;
 
-/// An error from [`CpuWeight`].
+/// An error from accessing a cgroup.
 #[derive(Debug, Error)]
 pub enum CgroupError {
     /// The process has no CPU cgroup that is named after its container.
@@ -90,10 +91,42 @@ impl CpuWeight {
     }
 }
 
+/// Moves `process` into the cgroups of `other`, in each hierarchy that is mounted.
+///
+/// # Errors
+/// Fails if the cgroups are read-only.
+pub fn move_beside(process: Pid, other: Pid) -> Result<(), CgroupError> {
+    let list = PathBuf::from(format!("/proc/{other}/cgroup"));
+    let cgroups = fs::read_to_string(&list).map_err(failed("read", &list))?;
+    for line in cgroups.lines() {
+        let Some((controllers, cgroup)) = entry(line) else {
+            continue;
+        };
+
+        // Beside version 1, version 2 has a mount point of its own.
+        let mut mount = Path::new(MOUNT_POINT).join(controllers.trim_start_matches("name="));
+        if controllers.is_empty() && !mount.join("cgroup.procs").exists() {
+            mount.push("unified");
+        }
+        let path = mount
+            .join(cgroup.trim_start_matches('/'))
+            .join("cgroup.procs");
+        if path.exists() {
+            fs::write(&path, process.to_string()).map_err(failed("write", &path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Splits a line of `/proc/PID/cgroup` into the hierarchy's controllers and the cgroup.
+fn entry(line: &str) -> Option<(&str, &str)> {
+    line.split_once(':')?.1.split_once(':')
+}
+
 /// Returns the cgroup in the hierarchy that has `controller`. That of version 2 lists none.
 fn cgroup_with<'a>(cgroups: &'a str, controller: &str) -> Option<&'a str> {
     cgroups.lines().find_map(|line| {
-        let (controllers, cgroup) = line.split_once(':')?.1.split_once(':')?;
+        let (controllers, cgroup) = entry(line)?;
         let mut controllers = controllers.split(',');
         controllers.any(|name| name == controller).then_some(cgroup)
     })

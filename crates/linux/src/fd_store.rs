@@ -106,6 +106,13 @@ pub fn open(is_plugin: bool, sandboxes: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Tells the manager, on the same connection, that the daemon does not hang.
+pub fn send_heartbeat() {
+    if let Some(client) = CLIENT.get() {
+        client.send(Message::Heartbeat);
+    }
+}
+
 /// Stores a socket. `kind` must have no hyphen.
 pub fn add(kind: &str, socket: &impl AsFd) -> Entry {
     let Some(client) = CLIENT.get() else {

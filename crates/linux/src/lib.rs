@@ -5,6 +5,7 @@
 //! Each module wraps one interface. Start with [`netns`], since most calls act on the calling
 //! thread's network namespace, and then read [`netlink`] or [`nftables`].
 
+pub mod activity;
 mod address;
 pub mod arrival;
 pub mod bind_mount;
@@ -43,6 +44,7 @@ pub mod process_exit;
 mod processes;
 pub mod route;
 pub mod routing;
+pub mod shortage;
 pub mod steering;
 pub mod sysctl;
 pub mod tap;

@@ -68,6 +68,15 @@ impl NetlinkError {
     pub fn is(&self, reason: Errno) -> bool {
         matches!(self, Self::Refused { errno, .. } if *errno == reason)
     }
+
+    /// Returns whether the host lacks memory, process IDs or descriptors for now.
+    pub fn is_shortage(&self) -> bool {
+        match self {
+            Self::Refused { errno, .. } => super::shortage::is_shortage(&(*errno).into()),
+            Self::Io(error) => super::shortage::is_shortage(error),
+            Self::Malformed { .. } => false,
+        }
+    }
 }
 
 fn describe_refusal(reason: &str, message: &str) -> String {

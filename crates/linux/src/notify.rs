@@ -29,6 +29,8 @@ const MAX_MESSAGE_LEN: usize = 512;
 pub enum Message {
     /// The sender has started. From the supervisor, it follows the last stored descriptor.
     Ready,
+    /// The sender does not hang.
+    Heartbeat,
     /// The receiver is to hold a descriptor under a name.
     Store(String, OwnedFd),
     /// The receiver is to close the descriptor with this name.
@@ -84,6 +86,7 @@ impl Channel {
     pub fn send(&self, message: &Message) -> io::Result<()> {
         match message {
             Message::Ready => self.send_text("READY=1", None),
+            Message::Heartbeat => self.send_text("WATCHDOG=1", None),
             Message::Store(name, fd) => self.send_descriptor(name, fd.as_fd()),
             Message::Remove(name) => {
                 self.send_text(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), None)
@@ -119,6 +122,7 @@ impl Channel {
             let name = text.lines().find_map(|line| line.strip_prefix("FDNAME="));
             return Ok(Some(match (text.lines().next(), name, fd) {
                 (Some("READY=1"), ..) => Message::Ready,
+                (Some("WATCHDOG=1"), ..) => Message::Heartbeat,
                 (Some("FDSTORE=1"), Some(name), Some(fd)) => Message::Store(name.to_owned(), fd),
                 (Some("FDSTOREREMOVE=1"), Some(name), _) => Message::Remove(name.to_owned()),
                 (Some("BARRIER=1"), _, Some(fd)) => Message::Barrier(fd),
@@ -229,7 +233,7 @@ mod tests {
     fn unknown_and_incomplete_messages_are_skipped() {
         let (receiver, sender) = Channel::pair().unwrap();
         let sender = Channel(sender);
-        for text in ["WATCHDOG=1", "FDSTORE=1\nFDNAME=a", "BARRIER=1"] {
+        for text in ["STOPPING=1", "FDSTORE=1\nFDNAME=a", "BARRIER=1"] {
             sender.send_text(text, None).unwrap();
         }
         sender.send(&Message::Remove("a".to_owned())).unwrap();

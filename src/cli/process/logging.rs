@@ -2,7 +2,9 @@
 
 use std::io::{self, IsTerminal};
 
+use parking_lot::Mutex;
 use tracing::{Level, Metadata};
+use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
@@ -12,9 +14,14 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, registry, reload};
 use weave_config::LogFilter;
 
+use crate::daemon::supervisor_log::never_blocking;
+
 /// Maximum length of a message with its fields, in bytes. journald starts a new line after 48 KiB,
 /// and dockerd after 64 KiB.
 const MAX_MESSAGE_LEN: usize = 16 * 1024;
+
+/// The threads that write the queued lines.
+static WRITERS: Mutex<Vec<WorkerGuard>> = Mutex::new(Vec::new());
 
 type BoxedFilter = Box<dyn Filter<Registry> + Send + Sync>;
 
@@ -34,29 +41,40 @@ impl std::fmt::Debug for FilterHandle {
     }
 }
 
-/// Installs the global log subscriber, which writes to stderr.
+/// Installs the global log subscriber, which writes to stderr without ever blocking.
 ///
 /// In the plugin, dockerd and the supervisor add their own timestamps to each line, and dockerd
 /// logs stdout as `info` and stderr as `error`. The plugin therefore omits timestamps and writes
 /// only errors to stderr.
 pub(super) fn start(filter: &LogFilter, in_plugin: bool) -> FilterHandle {
+    let (stderr, guard) = never_blocking(io::stderr());
+    WRITERS.lock().push(guard);
+
     let is_terminal = io::stderr().is_terminal();
     let layer = fmt::layer()
         .fmt_fields(OneLine)
         .with_target(false)
         .with_ansi(is_terminal);
     let output = if in_plugin && !is_terminal {
+        let (stdout, guard) = never_blocking(io::stdout());
+        WRITERS.lock().push(guard);
         layer
-            .with_writer(io::stderr.with_max_level(Level::ERROR).or_else(io::stdout))
+            .with_writer(stderr.with_max_level(Level::ERROR).or_else(stdout))
             .without_time()
             .boxed()
     } else {
-        layer.with_writer(io::stderr).boxed()
+        layer.with_writer(stderr).boxed()
     };
 
     let (filter, handle) = reload::Layer::new(with_spans(filter));
     registry().with(output.with_filter(filter)).init();
     FilterHandle(handle)
+}
+
+/// Writes the queued lines, unless that takes more than a second, and ends the log.
+pub(super) fn finish() {
+    let writers = std::mem::take(&mut *WRITERS.lock());
+    drop(writers);
 }
 
 /// Extends `filter` to our own `info` spans, so that warnings keep their context when `info`

@@ -15,6 +15,9 @@ pub(in crate::cli) fn install() {
         let thread = thread::current();
         let name = thread.name().unwrap_or("<unnamed>");
 
+        // The last lines may explain the panic.
+        super::logging::finish();
+
         // Bypass the log subscriber, in which the panic may have occurred. The message comes first
         // in case the backtrace fails. A failed write cannot be reported anywhere.
         let mut stderr = io::stderr().lock();

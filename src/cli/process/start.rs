@@ -73,12 +73,28 @@ impl Plugin {
         }
 
         drop_privileges();
-        match supervisor::supervise(&paths.plugin_log()) {
+        match supervisor::supervise(&paths) {
             Ok(()) => OK,
             Err(error) => {
                 eprintln!("cannot run the plugin: {error}");
                 FAILED
             }
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct StandIn {
+    /// Plugin ID
+    id: String,
+}
+
+impl StandIn {
+    pub(in crate::cli) fn run(self, paths: &Paths) -> u8 {
+        let _ = SigSet::all().thread_unblock();
+        match daemon::stand_in::run(&self.id, paths) {
+            Ok(()) => OK,
+            Err(_) => FAILED,
         }
     }
 }
@@ -260,14 +276,16 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
         sources,
         log_filter,
     });
-    match run(daemon::run(loaded, process, paths, store, plugin)) {
+    let code = match run(daemon::run(loaded, process, paths, store, plugin)) {
         Ok(Exit::Stop) => OK,
         Ok(Exit::Restart) => supervisor::RESTART_CODE,
         Err(error) => {
             tracing::error!("the daemon failed: {error}");
             FAILED
         }
-    }
+    };
+    logging::finish();
+    code
 }
 
 /// Gives up unused privileges. This must happen before any thread starts.

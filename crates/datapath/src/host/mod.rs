@@ -12,6 +12,7 @@ mod resolution;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -159,7 +160,11 @@ impl HostDatapath {
     }
 
     fn inner(&self) -> Result<&Arc<Inner>, DatapathError> {
-        self.inner.as_ref().map_err(unsupported("the datapath"))
+        let inner = self.inner.as_ref();
+        inner.map_err(|error| DatapathError::Unsupported {
+            what: "the datapath",
+            reason: error.to_string(),
+        })
     }
 
     /// Starts the tunnel with all current segments and no peers.
@@ -341,6 +346,7 @@ impl HostDatapath {
     pub fn probe_sockets(&self, me: PeerId) -> Result<ProbeSockets, DatapathError> {
         let inner = self.inner()?;
         ProbeSockets::new(me, inner.weave.clone(), Arc::clone(&inner.probed))
+            .map_err(io::Error::from)
             .map_err(unsupported("VXLAN probes"))
     }
 
@@ -611,10 +617,14 @@ fn open_netlink(namespace: &NetNs) -> Result<Netlink, DatapathError> {
 }
 
 /// Returns a function for `map_err` that reports `what` as unusable on this host.
-fn unsupported<E: ToString>(what: &'static str) -> impl FnOnce(E) -> DatapathError {
-    move |error| DatapathError::Unsupported {
-        what,
-        reason: error.to_string(),
+fn unsupported<E: Into<NetlinkError>>(what: &'static str) -> impl FnOnce(E) -> DatapathError {
+    move |error| {
+        let error = error.into();
+        let reason = error.to_string();
+        if error.is_shortage() {
+            return DatapathError::Shortage { what, reason };
+        }
+        DatapathError::Unsupported { what, reason }
     }
 }
 

@@ -19,10 +19,9 @@ for number in 1 2; do d $number run --rm --network weave lab true; done
 share=$(owned 2 2)
 
 scenario 'the only peer is connected, but does not respond'
-peer=$(daemon_pid 1)
-on 1 kill -STOP "$peer"
+signal_plugin 1 STOP
 assert_exit 1 'weave remove' weave 2 reset --yes
-on 1 kill -CONT "$peer"
+signal_plugin 1 CONT
 assert_eq "$(owned 2 2)" "$share" 'addresses after a failed reset'
 assert_working
 

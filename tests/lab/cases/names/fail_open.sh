@@ -65,11 +65,10 @@ wait_for 10 prints 'shop on host2' page shop
 
 scenario "the daemon hangs"
 wait_for 5 prints "$(address 2 shop web)" resolves 1 proxy shop
-daemon=$(daemon_pid 1)
-on 1 kill -STOP "$daemon"
+signal_plugin 1 STOP
 docker_answers
 wait_for 5 prints 'near on host1' page near
-on 1 kill -CONT "$daemon"
+signal_plugin 1 CONT
 wait_for 10 prints 'shop on host2' page shop
 
 scenario "the plugin is disabled"

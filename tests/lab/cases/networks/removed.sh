@@ -66,13 +66,12 @@ on 1 rm /run/docker/plugins/slow.sock
 
 scenario "a network is removed before the daemon has listed it"
 wait_for 20 has_no_warning 1 network-removed "network was removed"
-daemon=$(daemon_pid 1)
-on 1 kill -STOP "$daemon"
+signal_plugin 1 STOP
 # Only another driver can create a network meanwhile.
 d 1 network create weave-10.2.3.0-24 >/dev/null
 d 1 create --name unseen --net weave-10.2.3.0-24 lab >/dev/null
 d 1 network rm weave-10.2.3.0-24 >/dev/null
-on 1 kill -CONT "$daemon"
+signal_plugin 1 CONT
 wait_for 20 d 1 network inspect weave-10.2.3.0-24
 d 1 rm unseen >/dev/null
 

@@ -25,18 +25,17 @@ hold_connections() {
 }
 
 restart_without_records() {
-  local one two
+  local one
   assert_contains "$(on 1 nft list table ip weave-publish)" 'tcp . 81'
   one=$(daemon_pid 1)
-  two=$(daemon_pid 2)
-  on 2 kill -STOP "$two"
+  signal_plugin 2 STOP
   expect_exit 1 'signal: 9'
   on 1 sh -ec "kill -STOP $one; rm -rf /run/weave/peer-records; kill -KILL $one"
   wait_for 10 omits 'tcp . 81' on 1 nft list table ip weave-publish
 
   # The clients must send something meanwhile.
   pause 1
-  on 2 kill -CONT "$two"
+  signal_plugin 2 CONT
   wait_for 10 lists_port 1 '81/tcp echo 1/1 host1 host2'
 }
 
