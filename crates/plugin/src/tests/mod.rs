@@ -187,11 +187,15 @@ impl Plugin {
         let mut request = line.request.clone().map(|request| self.translate(request));
 
         // The recording plugin had options of its own, which ours would refuse.
-        let path = "/Options/com.docker.network.generic";
-        if let Some(Value::Object(options)) = request.as_mut().and_then(|one| one.pointer_mut(path))
-        {
-            options.retain(|key, _| !["foo", "testplug.alloc"].contains(&key.as_str()));
+        for path in ["/Options", "/Options/com.docker.network.generic"] {
+            let options = request.as_mut().and_then(|one| one.pointer_mut(path));
+            if let Some(Value::Object(options)) = options
+                && line.call != "NetworkDriver.AllocateNetwork"
+            {
+                options.retain(|key, _| !["foo", "k", "testplug.alloc"].contains(&key.as_str()));
+            }
         }
+
         let reply = self.post(&line.call, request.as_ref(), context).await;
         for key in ["Err", "Error"] {
             assert_eq!(reply.get(key), None, "{context}");

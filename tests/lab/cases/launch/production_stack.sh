@@ -174,6 +174,4 @@ wait_for 60 d 1 node ls
 readme_follow 'Promote the standby' >/dev/null
 has_all_visits() { (($(get shop 2 | awk '{count = $NF} END {print count + 0}') > visits)); }
 wait_for 60 has_all_visits
-lab poweron 3
-mesh_ready 3
 rm -rf "${WORK:?}/next"
