@@ -1,4 +1,4 @@
-//! Gathers the facts about a joining container, for the [verdict](super::verdict).
+//! Gathers the facts about a joining container, for the [`verdict`].
 //!
 //! Docker's API is asked only if its files and our own networks do not suffice. It does not respond
 //! while dockerd restarts its containers.

@@ -1,4 +1,4 @@
-//! Gathers the facts about a running container, to foresee the [verdict](super::verdict) on its next
+//! Gathers the facts about a running container, to foresee the [`verdict`] on its next
 //! start.
 //!
 //! An upgrade or a further network stops no container, so the refusal would otherwise first show
