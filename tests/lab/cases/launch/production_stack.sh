@@ -169,9 +169,12 @@ scenario "the standby takes over from the database's node"
 wait_for 60 plugin_known_to_swarm 1
 readme_follow 'Add a standby' >/dev/null
 visits=$(get shop 2 | awk '{print $NF}')
-lab poweroff 3
+router ip link set host3 nomaster
 wait_for 60 d 1 node ls
 readme_follow 'Promote the standby' >/dev/null
 has_all_visits() { (($(get shop 2 | awk '{count = $NF} END {print count + 0}') > visits)); }
 wait_for 60 has_all_visits
+router ip link set host3 master br0
+mesh_ready 3
+wait_for 90 prints '' task_container 3 shop_db
 rm -rf "${WORK:?}/next"
