@@ -151,8 +151,10 @@ impl Observer {
         let is_due = Instant::now() >= self.version_due;
         if is_due || !matches!(snapshot.defaults, Some(Ok(_))) {
             let paths = daemon.paths.clone();
-            let defaults = blocking(move || dockerd::defaults(&paths)).await;
-            snapshot.defaults = Some(defaults.map_err(|error| error.to_string()));
+            let read = move || Ok::<_, Infallible>(dockerd::defaults(&paths));
+            if let Some(defaults) = probe("Docker's configuration", blocking(read)).await {
+                snapshot.defaults = Some(defaults.map_err(|error| error.to_string()));
+            }
         }
 
         if is_due {
