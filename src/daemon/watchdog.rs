@@ -52,7 +52,10 @@ impl Watchdog {
             };
             return false;
         }
-        let Some(activity) = observe().filter(|_| self.is_armed) else {
+        if !self.is_armed {
+            return false;
+        }
+        let Some(activity) = observe() else {
             return false;
         };
 

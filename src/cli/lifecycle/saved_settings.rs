@@ -223,10 +223,12 @@ impl SavedSettings {
             }
 
             let can_reload = RELOADABLE.contains(&name.as_str()) && !flags.contains(&name);
-            match held.get(&name).filter(|_| can_reload) {
-                Some(held) if fallback(&name, held).is_some() => {}
-                Some(_) => _ = differences.unmanaged.insert(name),
-                None => _ = differences.needing_restart.insert(name),
+            if can_reload && let Some(held) = held.get(&name) {
+                if fallback(&name, held).is_none() {
+                    differences.unmanaged.insert(name);
+                }
+            } else {
+                differences.needing_restart.insert(name);
             }
         }
         differences

@@ -29,7 +29,10 @@ pub(super) fn next_hop(
         return Ok(None);
     };
     let hop = route.gateway.unwrap_or(to);
-    let Some(&device) = route.interfaces.first().filter(|_| is_on_link(hop)) else {
+    if !is_on_link(hop) {
+        return Ok(None);
+    }
+    let Some(&device) = route.interfaces.first() else {
         return Ok(None);
     };
 

@@ -134,8 +134,11 @@ impl Host<'_> {
                     .push(ineffective(ALLOW, container, &reason, REMEDY).outage());
             } else if self.has_label(container) && !is_accepted {
                 let mut remedy = REMEDY.to_owned();
-                if let Some(network) = network.filter(|_| !container.is_task()) {
-                    let (network, name) = (shell_quote(network), &container.name);
+                if !container.is_task()
+                    && let Some(network) = network
+                {
+                    let network = shell_quote(network);
+                    let name = &container.name;
                     remedy = format!("run `docker network disconnect {network} {name}`; {REMEDY}");
                 }
                 let warning = incomplete(container, &reason, &remedy);
